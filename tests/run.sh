@@ -23,6 +23,7 @@
 #                root or sudo, and micromamba or conda. WARREN_TEST_PROGRAM names another program to pack
 #   logins       Keycloak, slapd and an HTTP service, and the same configurations on a RabbitMQ; needs root or sudo
 #   oracle       random programs of queue operations must have the same results on RabbitMQ; needs root or sudo
+#   migration    `warrenctl migrate` from RabbitMQ 4.3 and 3.10, while nodes are killed; needs root or sudo
 #   mqtt         the tests that mosquitto and paho have for an MQTT broker
 # tests/run.sh fresh [all] runs the README's commands on a bare Debian: see tests/install/fresh.sh.
 # A suite that mostly waits runs beside one that does not. Each gets a line when it ends, with the output of what failed.
@@ -37,7 +38,7 @@ TOP=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)
 
 QUICK=(unit simulation conformance durability)
 LONG=(chaos hostile console interop single seeds fuzz)
-SUITES=("${QUICK[@]}" "${LONG[@]}" clients strict image logins mqtt oracle)
+SUITES=("${QUICK[@]}" "${LONG[@]}" clients strict image logins mqtt oracle migration)
 # The suites that wait for timers and disks, and those that need the machine for themselves.
 WAITING=(chaos hostile durability interop)
 ALONE=(strict image)
@@ -284,19 +285,21 @@ logins() { "${AS_ROOT[@]}" env "PATH=$PATH" "HOME=$HOME" tests/logins/run.sh "$W
 
 oracle() { "${AS_ROOT[@]}" env "PATH=$PATH" "HOME=$HOME" tests/oracle/run.sh "$WARREN_BIN/warren"; }
 
+migration() { "${AS_ROOT[@]}" env "PATH=$PATH" "HOME=$HOME" tests/compatibility/migration.sh "$WARREN_BIN/warren"; }
+
 # packages SUITE: prints the Debian packages that it needs and that are missing.
 packages() {
-  case $1 in interop | clients | console | hostile | strict | image | logins | mqtt) missing openssl openssl ;; esac
-  case $1 in interop | clients | chaos | hostile | strict | image | logins | mqtt | oracle) missing python3 python3 ;; esac
+  case $1 in interop | clients | console | hostile | strict | image | logins | mqtt | migration) missing openssl openssl ;; esac
+  case $1 in interop | clients | chaos | hostile | strict | image | logins | mqtt | oracle | migration) missing python3 python3 ;; esac
   case $1 in interop | console | image | logins) missing node nodejs; missing npm npm ;; esac
-  case $1 in interop | clients | chaos | image | logins | mqtt | oracle)
+  case $1 in interop | clients | chaos | image | logins | mqtt | oracle | migration)
     missing ip iproute2; python3 -c 'import ensurepip' 2>/dev/null || echo python3-venv ;;
   esac
   case $1 in interop | clients) missing python3-config python3-dev; pkg-config --exists openssl || echo libssl-dev ;; esac
   case $1 in
     console) missing chromium chromium ;;
     logins) missing chromium chromium; missing java default-jdk-headless; missing debootstrap debootstrap; missing curl curl ;;
-    oracle) missing debootstrap debootstrap ;;
+    oracle | migration) missing debootstrap debootstrap ;;
     image) missing dockerd docker.io; missing docker-compose docker-compose; missing debootstrap debootstrap
       missing curl curl; missing lintian lintian ;;
     chaos) missing mkfs.ext4 e2fsprogs; missing mount mount; missing strace strace; missing iptables iptables
@@ -307,7 +310,7 @@ packages() {
 }
 
 # root_for SUITE: asks for the password of sudo, if the suite needs it.
-root_for() { case $1 in chaos | image | logins | oracle) need_root "mount disks and make network namespaces for the suite $1" ;; esac; }
+root_for() { case $1 in chaos | image | logins | oracle | migration) need_root "mount disks and make network namespaces for the suite $1" ;; esac; }
 
 for name in "${wanted[@]}"; do root_for "$name"; done
 prepare_build

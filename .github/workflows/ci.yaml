@@ -13,7 +13,7 @@ jobs:
         # Each part of the nightly run has a machine of its own.
         command: >-
           ${{ fromJSON((github.event_name == 'push' || github.event_name == 'pull_request') && '[".ci/run"]' ||
-          '[".ci/nightly change", ".ci/nightly interop single seeds fuzz", ".ci/nightly oracle", ".ci/nightly strict", ".ci/nightly image", ".ci/nightly fresh"]') }}
+          '[".ci/nightly change", ".ci/nightly interop single seeds fuzz", ".ci/nightly oracle migration", ".ci/nightly strict", ".ci/nightly image", ".ci/nightly fresh"]') }}
     runs-on: ubuntu-latest
     timeout-minutes: 120
     # The scripts install what they need from Debian. Some suites mount disks and make network namespaces.

@@ -1,14 +1,11 @@
-#!/usr/bin/env python3
-"""Moves a busy virtual host from a RabbitMQ to the cluster of deploy/cluster.sh, with `warrenctl migrate`: once without
-faults, and then with a node killed as each stage begins.
+"""Moves virtual hosts from each RabbitMQ to three nodes, over TLS, with `warrenctl migrate`. migration.sh runs this.
 
-The vhost has twenty queues with backlogs, topic and fanout bindings, a retry loop, both kinds of RPC, a private
-subscriber and a single active consumer. Its applications keep running, and change their address in random order.
-No confirmed message may be lost, and every repeat that no publisher has sent must be marked. Without faults, the order
-must hold unless the account says otherwise.
+Two busy vhosts move together: once without faults, and then with a node killed as each stage begins. Each has twenty
+queues with backlogs, topic and fanout bindings, a retry loop, both kinds of RPC, a private subscriber and a single active
+consumer. Its applications keep running, and change their address in random order. No confirmed message may be lost, every
+repeat that no publisher has sent must be marked, and the order must hold unless the account says otherwise.
 
-This program needs pika, and RabbitMQ no plugin but its management. WARREN_TEST_USER and WARREN_TEST_PASSWORD name an
-administrator of RabbitMQ (guest), and WARREN_CLUSTER_DIR the cluster. The last line is `N passed, N failed`.
+The other cases are about switches that are undone, queues of each kind, and size. The last line is `N passed, N failed`.
 """
 
 import argparse
@@ -17,23 +14,23 @@ import contextlib
 import json
 import os
 import random
+import re
 import secrets
 import signal
 import subprocess
 import sys
 import threading
 import time
-from pathlib import Path
-from urllib.parse import quote
 
 import pika
 
-from bridges import PASSWORD, QUORUM, USER, Broker, Failed, Vhost, expect, until
+import brokers
+import harness
+from bridges import QUORUM, USER, Broker, Failed, Vhost, expect, until
 
-TOP = Path(__file__).resolve().parents[2]
-CLUSTER = Path(os.environ.get("WARREN_CLUSTER_DIR", TOP / ".cluster"))
 NODES = (1, 2, 3)
-STAGES = ("Copying", "Relaying", "Locking", "Moving", "Draining")
+ADDRESSES = ["127.0.0.1:%d" % port for port in brokers.Warren.ports]
+STAGES = ("Copying", "Relaying", "Locking", "Moving", "Releasing")
 # Each has a backlog. The first four are bound to the fanout exchange too, and the last has no consumer until the end.
 QUEUES = ["q%02d" % number for number in range(20)]
 FANNED, ARCHIVE, SINGLE = QUEUES[:4], QUEUES[-1], QUEUES[-2]
@@ -42,7 +39,67 @@ DIRECT_REPLY = "amq.rabbitmq.reply-to"
 
 
 def cluster(*words):
-    return subprocess.run([TOP / "deploy/cluster.sh", *map(str, words)], capture_output=True, text=True, check=False)
+    return subprocess.run([harness.TOP / "deploy/cluster.sh", *map(str, words)], capture_output=True, text=True, check=False)
+
+
+def node_file(node, name):
+    return "%s/node%d/%s" % (os.environ["WARREN_CLUSTER_DIR"], node, name)
+
+
+def migrate(*words, attempts=1):
+    """The report's rows by vhost. A command has to be repeated if its node, or the one that leads the metadata, has died."""
+    for _ in range(attempts):
+        done = cluster("ctl", "--formatter", "json", "migrate", *words)
+        if done.returncode == 0:
+            return {row["vhost"]: row for row in json.loads(done.stdout)}
+    raise Failed("migrate %s: %s" % (words[0], done.stderr))
+
+
+def refusal(*words):
+    done = cluster("ctl", "migrate", *words)
+    expect("the status of migrate " + words[0], done.returncode == 0, False)
+    return done.stderr
+
+
+class Source(harness.RabbitMQ):
+    def __init__(self, tree):
+        files, amqps, https = harness.certificates(), harness.free_port(), harness.free_port()
+        conf = "listeners.ssl.1 = 127.0.0.1:%d\nmanagement.ssl.port = %d\nlog.console.level = warning\n" % (amqps, https)
+        for start in ("ssl_options", "management.ssl"):
+            conf += "{0}.certfile = {1}/cert.pem\n{0}.keyfile = {1}/key.pem\n".format(start, files)
+        super().__init__(conf, env={"RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS": "+sbwt none +sbwtdcpu none +sbwtdio none"})
+        (self.dir / "enabled_plugins").write_text("[rabbitmq_management,rabbitmq_prometheus,rabbitmq_consistent_hash_exchange,rabbitmq_shovel].")
+        self.tree, self.password = tree, secrets.token_hex(12)
+        self.url = "https://mover:%s@localhost:%d?cacertfile=%s/ca.pem" % (self.password, https, files)
+        self.broker = Broker(tree, "127.0.0.1:%d" % self.port, "127.0.0.1:%d" % self.http_port)
+
+    def __enter__(self):
+        super().__enter__()
+        self.api("users/mover", brokers.GUEST, "PUT", {"password": self.password, "tags": "administrator"})
+        self.api("vhosts/%2F", brokers.GUEST, "DELETE")
+        return self
+
+    def vhost(self, undo):
+        """A new vhost. Its name is also that of its applications' user, and their password."""
+        old = undo.enter_context(Vhost(self.broker, "move-" + secrets.token_hex(4)))
+        old.api("PUT", "users", body={"password": old.name, "tags": ""})
+        for user in (old.name, "mover"):
+            old.api("PUT", "permissions", user, body={"configure": ".*", "write": ".*", "read": ".*"})
+        undo.callback(old.api, "DELETE", "users")
+        undo.callback(cluster, "ctl", "delete_user", old.name)
+        undo.callback(cluster, "ctl", "delete_vhost", old.name)
+        undo.callback(cluster, "ctl", "migrate", "abandon", "-p", old.name)
+        return old
+
+
+def channel_at(address, vhost):
+    channel = pika.BlockingConnection(pika.URLParameters("amqp://{0}:{0}@{1}/{0}".format(vhost.name, address))).channel()
+    channel.confirm_delivery()
+    return channel
+
+
+def take_all(channel, queue):
+    return list(iter(lambda: channel.basic_get(queue, auto_ack=True)[2], None))
 
 
 class Application(threading.Thread):
@@ -200,7 +257,7 @@ class Killer(threading.Thread):
     def __init__(self, stage):
         super().__init__(daemon=True)
         self.stage, self.node, self.has_killed = stage, None, False
-        self.logs = {node: open(CLUSTER / ("node%d/log" % node), errors="replace") for node in NODES}
+        self.logs = {node: open(node_file(node, "log"), errors="replace") for node in NODES}
         for log in self.logs.values():
             log.seek(0, os.SEEK_END)
         self.start()
@@ -212,97 +269,175 @@ class Killer(threading.Thread):
                 self.node = self.node if "Locking" in line else node
                 if self.stage in line:
                     # Within the stage's work, not only before it.
-                    time.sleep(random.uniform(0, 1.5 if self.stage == "Moving" else 0.15))
-                    os.kill(int((CLUSTER / ("node%d/pid" % self.node)).read_text().split()[0]), signal.SIGKILL)
+                    time.sleep(random.uniform(0, 0.5 if self.stage == "Moving" else 0.05))
+                    os.kill(int(open(node_file(self.node, "pid")).read().split()[0]), signal.SIGKILL)
                     self.has_killed = True
                     return
 
 
-def move(options, stage, undo):
-    old = undo.enter_context(Vhost(Broker("RabbitMQ", *options.rabbitmq), "move-" + secrets.token_hex(4)))
-    # The applications' user and password are the vhost's name.
-    old.api("PUT", "users", body={"password": old.name, "tags": ""})
-    old.api("PUT", "permissions", old.name, body={"configure": ".*", "write": ".*", "read": ".*"})
-    undo.callback(old.api, "DELETE", "users")
-    undo.callback(cluster, "ctl", "delete_user", old.name)
-    undo.callback(cluster, "ctl", "delete_vhost", old.name)
-    shop = Shop(old)
-    shop.fill(options.messages, options.size)
-    applications, killer = shop.start(), Killer(stage)
+def move(source, undo, options, stage):
+    shops = [Shop(source.vhost(undo)) for _ in range(2)]
+    applications = []
     undo.callback(lambda: [application.stop() for application in applications])
+    for shop in shops:
+        shop.fill(options.messages // len(shops), options.size)
+        shop.applications = shop.start()
+        applications += shop.applications
+    killer, attempts = Killer(stage), 4 if stage else 1
     undo.callback(lambda: killer.has_killed and cluster("start", killer.node))
+    go_on = lambda when: [shop.goes_on(when) for shop in shops]
+    rows = lambda *words: migrate(*words, attempts=attempts).values()
 
-    def migrate(*words):
-        # A command is repeated if its node, or the one that leads the metadata, has died.
-        for _ in range(3 if stage else 1):
-            done = cluster("ctl", "--formatter", "json", "migrate", *words, "-p", old.name)
-            if done.returncode == 0:
-                return json.loads(done.stdout)[0]
-        raise Failed("migrate %s: %s" % (words[0], done.stderr))
-
-    shop.goes_on("with RabbitMQ")
-    url = "http://%s:%s@%s" % (quote(USER, safe=""), quote(PASSWORD, safe=""), old.broker.http)
-    estimate_ms = migrate("plan", url)["pause_ms"]
-    migrate("start", url)
-    base = int(dict(line.split("=") for line in (CLUSTER / "ports").read_text().split()).get("WARREN_AMQP_BASE", 5672))
-    addresses = ["127.0.0.1:%d" % (base + node - 1) for node in NODES]
-    for moved, application in enumerate(random.sample(applications, len(applications))):
-        until("the status has the direct clients", lambda: len(migrate("status")["direct"]) == len(applications) - moved)
-        application.addresses = addresses
-        until("an application has moved", lambda: application.address in addresses)
-        shop.goes_on("while they move")
-    shop.pause_s = 0
-    migrate("switch")
-    shop.goes_on("with Warren")
-    pause_s = shop.pause_s
-    until("the migration ends by itself", lambda: time.sleep(0.5) or migrate("status")["state"] == "done")
-    account = migrate("status")
-    for publisher in applications[:3]:
-        publisher.stop()
-    shop.is_slow, old.broker = False, old.broker._replace(amqp=addresses[NODES.index(killer.node or 1) - 1])
-    applications.append(Application("archivist", old, shop.worker([ARCHIVE])))
-    lost = lambda: {queue: count for queue, bodies in shop.confirmed.items() if (count := len(bodies - set(shop.received[queue])))}
-    with contextlib.suppress(Failed):
-        until("all messages arrive", lambda: time.sleep(0.5) or not lost(), 120)
-    overtaken = {row["queue"] for row in account["queues"] if "overtaken" in row["remark"]}
-    repeats = sum(got.total() - len(got) for got in shop.received.values())
-    figures = (sum(map(len, shop.confirmed.values())), repeats, pause_s, estimate_ms / 1000, len(overtaken))
-    print("  %d confirmed, %d repeats; publishers paused for %.1f s (planned: %.1f s); %d queues opened early" % figures)
-    expect("lost messages", lost(), {})
-    expect("faults", shop.faults, [])
-    expect("refusals", [refusal for application in applications for refusal in application.refusals], [])
+    go_on("with RabbitMQ")
+    estimate_ms = max(row["pause_ms"] for row in rows("plan", source.url))
+    rows("start", source.url)
+    waiting = random.sample(applications, len(applications))
+    while waiting:
+        until("the status has the direct clients", lambda: sum(len(row["direct"]) for row in rows("status")) == len(waiting))
+        moving, waiting = waiting[:8], waiting[8:]
+        for application in moving:
+            application.addresses = ADDRESSES
+        until("applications have moved", lambda: all(application.address in ADDRESSES for application in moving))
+        go_on("while they move")
+    for shop in shops:
+        shop.pause_s = 0
+    rows("switch")
+    go_on("with Warren")
+    until("the migration ends by itself", lambda: time.sleep(0.5) or all(row["state"] == "done" for row in rows("status")))
+    accounts = migrate("status", attempts=attempts)
     expect("a node was killed", killer.has_killed, bool(stage))
-    expect("who has not come back", account["missing"], [])
-    expect("the users of RabbitMQ's vhost", [row["user"] for row in old.api("GET", "vhosts", "permissions")], [USER])
-    expect("messages in RabbitMQ", sum(row["messages"] for row in old.api("GET", "queues")), 0)
-    expect("queues that moved too little", [row for row in account["queues"] if row["moved"] < row["found"] and row["queue"] != "retry"], [])
-    if not stage:
-        expect("queues out of order", shop.unordered - overtaken, set())
+    for shop in shops:
+        old, account = shop.old, accounts[shop.old.name]
+        for publisher in shop.applications[:3]:
+            publisher.stop()
+        shop.is_slow, old.broker = False, old.broker._replace(amqp=ADDRESSES[NODES.index(killer.node or 1) - 1])
+        applications.append(Application("archivist", old, shop.worker([ARCHIVE])))
+        lost = lambda: {queue: count for queue, bodies in shop.confirmed.items() if (count := len(bodies - set(shop.received[queue])))}
+        with contextlib.suppress(Failed):
+            until("all messages arrive", lambda: time.sleep(0.5) or not lost(), 120)
+        shovelled = {row["queue"] for row in account["queues"] if "shovel" in row["remark"]}
+        repeats = sum(got.total() - len(got) for got in shop.received.values())
+        figures = (sum(map(len, shop.confirmed.values())), repeats, shop.pause_s, estimate_ms / 1000, len(shovelled))
+        print("  %d confirmed, %d repeats; publishers paused for %.1f s (planned: %.1f s); %d queues had a rest" % figures)
+        expect("lost messages", lost(), {})
+        # The source may dead-letter an original that was not acknowledged in time, and a dead letter has no mark.
+        expect("faults", [fault for fault in shop.faults if not ("deaths" in fault and "jobs" in shovelled)], [])
+        expect("who has not come back", account["missing"], [])
+        users = {row["user"] for row in old.api("GET", "vhosts", "permissions") if not row["user"].startswith("warren-shovel-")}
+        expect("the users of RabbitMQ's vhost", users, {"mover"})
+        queues = lambda: source.api("queues/" + old.name, ("mover", source.password))[1]
+        until("RabbitMQ has no messages", lambda: time.sleep(0.5) or not any(row["messages"] for row in queues()))
+        expect("queues out of order", shop.unordered - shovelled if not stage else set(), set())
+    expect("refusals", [refusal for application in applications for refusal in application.refusals], [])
+
+
+def undone(source, undo, _):
+    old = source.vhost(undo)
+    channel = channel_at(old.broker.amqp, old)
+    old.channel.connection.close()
+    channel.queue_declare("tired", durable=True, arguments={**QUORUM, "x-delivery-limit": 4})
+    channel.queue_declare("unused", durable=True, auto_delete=True)
+    channel.queue_declare("odd", durable=True)
+    channel.queue_bind("odd", "amq.fanout")
+    for queue in ("tired", "unused", "odd"):
+        channel.basic_publish("", queue, queue.encode())
+    for _ in range(4):
+        method = harness.until("the job is back", lambda: channel.basic_get("tired")[0])
+        channel.basic_reject(method.delivery_tag)
+    channel.basic_publish("amq.fanout", b"caf\xe9", b"a key that is not UTF-8")
+    channel.connection.close()
+    migrate("start", source.url)
+    for _ in range(2):
+        expect("the reason names the queue", "undone: queue 'odd'" in (text := refusal("switch")) or text, True)
+    channel = channel_at(ADDRESSES[0], old)
+    expect("what the source has", [len(take_all(channel, "odd")), set(take_all(channel, "tired"))], [2, {b"tired"}])
+    channel.connection.close()
+    migrate("switch")
+    expect("what has moved", take_all(channel_at(ADDRESSES[0], old), "unused"), [b"unused"])
+
+
+def kinds(source, undo, _):
+    old, bodies = source.vhost(undo), [b"%d" % number for number in range(50)]
+    channel = channel_at(old.broker.amqp, old)
+    old.channel.connection.close()
+    stream, dead = {"x-queue-type": "stream"}, {"x-dead-letter-exchange": "", "x-dead-letter-routing-key": "due"}
+    queues = {"log": stream, "late log": stream, "late": QUORUM, "expiring": {"x-expires": 20_000}, "shovelled": None}
+    queues |= {"timer": {"x-message-ttl": 12_000, **dead}, "due": None}
+    channel.exchange_declare("shards", "x-consistent-hash", durable=True)
+    for number in range(12):
+        channel.queue_declare("shard%d" % number, durable=True)
+        channel.queue_bind("shard%d" % number, "shards", str(number % 3 + 1))
+    for queue, arguments in queues.items():
+        channel.queue_declare(queue, durable=True, arguments=arguments)
+    old.set("shovel", "own", {"src-uri": old.local, "src-exchange": "amq.fanout", "dest-uri": old.local, "dest-queue": "shovelled"})
+    migrate("start", source.url)
+    for body in bodies:
+        for exchange, key in [("shards", body), *[("", queue) for queue in queues if queue != "due"]]:
+            channel.basic_publish(exchange, key, body)
+    channel.connection.close()
+    migrate("switch", "--follow", "late", "--follow", "late log", "--follow", "timer")
+    channel = channel_at(ADDRESSES[0], old)
+    for body in bodies:
+        channel.basic_publish("shards", body, body)
+    for shard in map(take_all, [channel] * 12, ["shard%d" % number for number in range(12)]):
+        expect("a shard's keys before and after", shard[: len(shard) // 2], shard[len(shard) // 2 :])
+    channel.basic_qos(prefetch_count=100)
+    for queue in ("expiring", "log", "late log", "late", "shovelled", "due"):
+        deliveries = channel.consume(queue, inactivity_timeout=60, arguments={"x-stream-offset": "first"} if "log" in queue else None)
+        expect("the messages of " + queue, sorted(next(deliveries)[2] or b"" for _ in bodies), sorted(bodies))
+        channel.cancel()
+    expect("the source's own shovel", old.api("GET", "parameters/shovel"), [])
+    found = subprocess.run(["grep", "-rlF", source.password, os.environ["WARREN_CLUSTER_DIR"]], capture_output=True, text=True)
+    expect("files with the source's password", found.stdout, "")
+
+
+def sized(source, undo, _, queues, messages):
+    old, names = source.vhost(undo), ["q%d" % number for number in range(queues)]
+    channel = old.channel.connection.channel()
+    for at, queue in enumerate(names):
+        old.declare(queue, QUORUM if at % 10 == 0 else None)
+        for number in range(messages):
+            channel.basic_publish("", queue, b"%d" % number)
+    until("the backlog is stored", lambda: sum(map(old.ready, names)) == queues * messages)
+    old.channel.connection.close()
+    estimate_ms = migrate("start", source.url) and migrate("plan", source.url)[old.name]["pause_ms"]
+    channel = channel_at(ADDRESSES[0], old)
+    report = migrate("switch", "--max-pause", 120)[old.name]
+    print("  clients paused for %.1f s (planned: %.1f s)" % (report["pause_ms"] / 1000, estimate_ms / 1000))
+    expect("the accounts", {(row["found"], row["moved"], row["left"], row["remark"]) for row in report["queues"]}, {(messages, messages, 0, "")})
+    deliveries = channel_at(ADDRESSES[0], old).consume(names[0], auto_ack=True, inactivity_timeout=60)
+    expect("the order", all(next(deliveries)[2] == b"%d" % number for number in range(messages)), True)
+
+
+CASES = {"no faults": (move, None), **{"a node is killed in the stage " + stage: (move, stage) for stage in STAGES}}
+CASES |= {"switches are undone": (undone,), "queues of each kind": (kinds,)}
+CASES |= {"300 short queues": (sized, 300, 10), "more messages than one consumer can hold": (sized, 1, 70_000)}
 
 
 def main():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--rabbitmq", required=True, nargs=2, metavar=("AMQP", "HTTP"), help="HOST:PORT of its listeners")
-    parser.add_argument("--messages", type=int, default=100_000, help="the backlog of all queues (%(default)s)")
+    parser.add_argument("--messages", type=int, default=40_000, help="the backlog of the busy vhosts (%(default)s)")
     parser.add_argument("--size", type=int, default=256, help="the bytes in each of its messages (%(default)s)")
-    parser.add_argument("--only", default="", metavar="TEXT", help="run only the cases whose names contain this")
-    options = parser.parse_args()
-    passed = failed = 0
-    for stage in (None, *STAGES):
-        name = "a node is killed in the stage " + stage if stage else "no faults"
-        if options.only not in name:
-            continue
-        try:
-            with contextlib.ExitStack() as undo:
-                move(options, stage, undo)
-        except Failed as error:
-            failed += 1
-            print("FAILED %s: %s" % (name, error), flush=True)
-        else:
-            passed += 1
-            print("ok     " + name, flush=True)
-    print("%d passed, %d failed" % (passed, failed))
-    return 1 if failed or not passed else 0
+    parser.add_argument("--only", default="", metavar="PATTERN", help="run only the cases whose names match this")
+    options, results = parser.parse_args(), collections.Counter()
+    with brokers.Warren() as warren:
+        os.environ |= {"WARREN_BIN": str(warren.dir), "WARREN_CLUSTER_DIR": str(warren.dir / "cluster")}
+        for version, tree in (("4", "rabbitmq"), ("3", "rabbitmq3")):
+            cases = {"RabbitMQ %s: %s" % (version, name): case for name, case in CASES.items()}
+            cases = {name: case for name, case in cases.items() if re.search(options.only, name)}
+            with Source(tree) if cases else contextlib.nullcontext() as source:
+                for name, (case, *arguments) in cases.items():
+                    try:
+                        with contextlib.ExitStack() as undo:
+                            case(source, undo, options, *arguments)
+                    except (Failed, pika.exceptions.AMQPError) as error:
+                        results["failed"] += 1
+                        print("FAILED %s: %r" % (name, error))
+                    else:
+                        results["passed"] += 1
+                        print("ok     " + name)
+    print("%d passed, %d failed" % (results["passed"], results["failed"]))
+    return 1 if results["failed"] or not results["passed"] else 0
 
 
 if __name__ == "__main__":

@@ -151,9 +151,9 @@ class Warren(Broker):
 
 
 class RabbitMQ(Broker):
-    is_warren = False
+    is_warren, tree = False, "rabbitmq"
 
     def command(self, name):
         script = 'for path in /proc /dev "$1"; do mkdir -p "$0$path" && mount --rbind "$path" "$0$path"; done'
         script += '; cp /etc/hosts "$0/etc"; shift; exec chroot "$0" "$@"'
-        return ["unshare", "--mount", "sh", "-ec", script, CACHE / "rabbitmq", WORK, "/usr/lib/rabbitmq/bin/" + name]
+        return ["unshare", "--mount", "sh", "-ec", script, CACHE / self.tree, WORK, "/usr/lib/rabbitmq/bin/" + name]

@@ -21,8 +21,9 @@ cached() {
 
 make_python() { python3 -m venv . && bin/pip install pika==1.4.4 pytest==9.2.0 'pyjwt[crypto]==2.10.1'; }
 
+# shellcheck disable=SC2120 # another suite names another release
 make_rabbitmq() {
-  debootstrap --variant=minbase forky . "${FRESH_MIRROR:-http://deb.debian.org/debian}" /usr/share/debootstrap/scripts/sid &&
+  debootstrap --variant=minbase "${1:-forky}" . "${FRESH_MIRROR:-http://deb.debian.org/debian}" /usr/share/debootstrap/scripts/sid &&
     printf '#!/bin/sh\nexit 101\n' >usr/sbin/policy-rc.d && chmod +x usr/sbin/policy-rc.d &&
     DEBIAN_FRONTEND=noninteractive unshare --mount sh -c \
     'mount -t proc proc proc && chroot . apt-get install -yq --no-install-recommends rabbitmq-server ca-certificates'

@@ -73,6 +73,8 @@ struct Copier {
 struct Node {
     driver: Driver,
     steps: VecDeque<Step>,
+    /// That of the record from which the steps were decided.
+    revision: u64,
     frozen_until_ms: u64,
 }
 
@@ -94,7 +96,8 @@ struct World {
 
 impl Queue {
     fn requeue(&mut self, held: Vec<Message>) {
-        held.into_iter().rev().for_each(|message| self.ready.push_front(message));
+        self.ready.extend(held);
+        self.ready.make_contiguous().sort_unstable();
     }
 }
 
@@ -301,7 +304,8 @@ impl World {
             *node = Node { driver: Driver::new(2 * now_ms + at as u64 + 1), ..Node::default() };
             self.end_copier(at);
         } else if let Some(step) = node.steps.pop_front() {
-            if self.is_faulty(1_000) || !self.perform(at, &step) {
+            let is_outdated = matches!(step, Step::Take(_)) && self.copiers[at].is_none() && node.revision != record.revision;
+            if is_outdated || self.is_faulty(1_000) || !self.perform(at, &step) {
                 node.steps.clear();
                 node.driver.on_failure("a step has failed".to_owned());
             }
@@ -310,7 +314,7 @@ impl World {
         } else if node.driver.begin(&record, now_ms).is_some_and(|deadline_ms| deadline_ms <= now_ms) {
             node.steps.push_back(node.driver.on_deadline(&record, now_ms));
         } else if Driver::is_needed(record.stage) {
-            node.steps = node.driver.decide(&record, &self.survey(at), now_ms).into();
+            (node.steps, node.revision) = (node.driver.decide(&record, &self.survey(at), now_ms).into(), record.revision);
         }
         self.run_copier(at);
     }

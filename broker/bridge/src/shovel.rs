@@ -104,6 +104,8 @@ async fn connect(run: &Run, dial: Dial<'_>, shovel: &Shovel) -> Result<Connected
             let (queue, _) = declare(dial, &mut source, queue, &shovel.source).await?;
             if !source.is_local() {
                 nature = examine(&mut source, &queue, shovel.source.queue_arguments.clone()).await?;
+                // A refusal has closed the channel, which a call opens again.
+                source.call(declaration(&queue, None)).await?;
             }
             queue
         }

@@ -187,6 +187,7 @@ impl Shell {
             Step::Close(names) => all(names.iter().map(|name| delete(path("connections", &[name])))).await.map(drop),
             Step::Take(takes) => {
                 if self.copier.is_none() {
+                    node.submit(record.fence(vhost, Change::NoOp)).await?;
                     let shared = (record.stage == Stage::Moving).then_some(&self.shared);
                     let copier = Copier::start(api.open(vhost).await?.0, shared, vhost, self.id).await;
                     self.copier = Some((

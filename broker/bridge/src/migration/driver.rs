@@ -107,7 +107,7 @@ pub enum Step {
         is_locked: bool,
     },
     Close(Vec<String>),
-    /// Gives orders to the copier, which starts if there is none. Only in the stage `Moving` does it copy.
+    /// Gives orders to the copier, which starts if there is none and the record is still current. Only in the stage `Moving` does it copy.
     Take(Vec<Take>),
     /// Has the copier acknowledge these originals as far as it holds them, and ends it.
     Acknowledge(Vec<(String, Copied)>),

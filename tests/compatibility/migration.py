@@ -319,6 +319,7 @@ def move(source, undo, options, stage):
         repeats = sum(got.total() - len(got) for got in shop.received.values())
         figures = (sum(map(len, shop.confirmed.values())), repeats, shop.pause_s, estimate_ms / 1000, len(shovelled))
         print("  %d confirmed, %d repeats; publishers paused for %.1f s (planned: %.1f s); %d queues had a rest" % figures)
+        expect("whether most messages came once", repeats < options.messages // 10, True)
         expect("lost messages", lost(), {})
         # The source may dead-letter an original that was not acknowledged in time, and a dead letter has no mark.
         expect("faults", [fault for fault in shop.faults if not ("deaths" in fault and "jobs" in shovelled)], [])

@@ -10,8 +10,7 @@ use bytes::{Bytes, BytesMut};
 use warren_codec::amqp10::frame as frame10;
 use warren_codec::amqp091::frame::{self, Frame, Kind};
 use warren_codec::amqp091::{Header, Method, Properties, ShortStr, Table, Value, put_content, put_method};
-use warren_core::metadata::{Catalog, Lease};
-use warren_runtime::replicas::metadata::NO_MAJORITY;
+use warren_core::metadata::Catalog;
 
 pub(crate) use self::features::Role;
 use super::checker::{Checker, MessageId, body};
@@ -497,8 +496,6 @@ impl Client {
         let down_ms = u64::from(options.loses_node) * u64::from(options.down_after_ticks) * 100;
         let is_faulty = !options.is_ordinary && checker.ledger.now_ms < options.faulty_ms + down_ms + RECOVERY_MS;
         let is_expected = match (self.purpose, code) {
-            // A node that has joined before the others gets no lease from them yet, for longer than a short timeout.
-            (_, 320) if text.contains(NO_MAJORITY) && checker.ledger.now_ms < Lease::LENGTH_MS_MAX => true,
             // The node was cut off, or a forced recovery has lost the session.
             (_, 320) => is_faulty || is_forced || options.logins,
             // A request has found no leader in time.

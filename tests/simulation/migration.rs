@@ -304,7 +304,8 @@ impl World {
             *node = Node { driver: Driver::new(2 * now_ms + at as u64 + 1), ..Node::default() };
             self.end_copier(at);
         } else if let Some(step) = node.steps.pop_front() {
-            let is_outdated = matches!(step, Step::Take(_)) && self.copiers[at].is_none() && node.revision != record.revision;
+            let is_outdated =
+                matches!(step, Step::Take(_)) && self.copiers[at].is_none() && node.revision != record.revision;
             if is_outdated || self.is_faulty(1_000) || !self.perform(at, &step) {
                 node.steps.clear();
                 node.driver.on_failure("a step has failed".to_owned());
@@ -314,7 +315,8 @@ impl World {
         } else if node.driver.begin(&record, now_ms).is_some_and(|deadline_ms| deadline_ms <= now_ms) {
             node.steps.push_back(node.driver.on_deadline(&record, now_ms));
         } else if Driver::is_needed(record.stage) {
-            (node.steps, node.revision) = (node.driver.decide(&record, &self.survey(at), now_ms).into(), record.revision);
+            (node.steps, node.revision) =
+                (node.driver.decide(&record, &self.survey(at), now_ms).into(), record.revision);
         }
         self.run_copier(at);
     }

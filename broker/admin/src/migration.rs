@@ -239,7 +239,8 @@ impl Admin {
                 notes.extend(self.copy_definitions((&vhost, &mut record.clone()), &export, &listing, true).await?);
                 bytes += findings::bytes(&listing);
                 let mut row = row_of(&vhost, &record.at(Stage::Relaying), &clients);
-                (row.notes, row.direct, row.queues) = (notes, listing.direct_clients(&clients), backlogs(&listing));
+                (row.notes, row.direct, row.queues) =
+                    (notes, listing.direct_clients(&record.source, &clients), backlogs(&listing));
                 if is_plan {
                     (row.state, row.pause_ms) = ("planned".to_owned(), Some(pause_ms));
                     "Nothing was changed. Next: `warrenctl migrate start`.".clone_into(&mut row.next);
@@ -309,7 +310,7 @@ impl Admin {
         // A client that connects between the two lists looks like a direct one.
         let (listing, relayed, direct) = loop {
             let (listing, relayed) = (Listing::of(&api, vhost, record).await?, self.clients_of(vhost).await);
-            match listing.direct_clients(&relayed) {
+            match listing.direct_clients(&record.source, &relayed) {
                 direct if force || direct.is_empty() => break (listing, relayed, direct),
                 _ if tries.next().is_some() => sleep(TICK).await,
                 direct => {
@@ -458,7 +459,10 @@ impl Admin {
             row.notes.extend(notes);
             if record.stage == Stage::Relaying {
                 match async { Listing::of(&self.migrations.api(&record)?, vhost, &record).await }.await {
-                    Ok(listing) => (row.direct, row.queues) = (listing.direct_clients(&clients), backlogs(&listing)),
+                    Ok(listing) => {
+                        (row.direct, row.queues) =
+                            (listing.direct_clients(&record.source, &clients), backlogs(&listing))
+                    }
                     Err(failure) => row.notes.push(failure.text),
                 }
             }

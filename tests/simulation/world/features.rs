@@ -34,6 +34,8 @@ pub(super) fn run(seed: u64, mutation: Option<Mutation>, verbose: bool) -> Resul
     };
     options.is_ordinary = random.below(3) == 0;
     if options.is_ordinary {
+        // The short timeout is for reaching faults. It is shorter than a lease, so a node that lags would lose its clients.
+        options.down_after_ticks = 600;
         options.faults = Faults { moves: 60, ..Faults::default() };
         (options.panics, options.loses_node, options.workers, options.skew_ms) = Default::default();
     }

@@ -10,8 +10,8 @@ use super::source::{items, text};
 use super::survey::{DELIVERY_LIMIT_DEFAULT, Listing, delivery_limit, is_version_3, number, setting};
 
 /// What the estimate assumes: rough figures for both brokers on one machine of two cores.
-const SWITCH_MS: u64 = 700;
-const QUEUE_MS: u64 = 5;
+const SWITCH_MS: u64 = 1_200;
+const QUEUE_MS: u64 = 2;
 const STREAM_MS: u64 = 500;
 const MESSAGES_PER_MS: u64 = 30;
 const BYTES_PER_MS: u64 = 30_000;

@@ -11,7 +11,7 @@ use tokio::time::{sleep, timeout};
 use warren_admin_api::Cause;
 use warren_bridge::migration::driver::{Driver, Step, Survey, needs_shovel};
 use warren_bridge::migration::{self, Copier, Probe};
-use warren_core::metadata::migration::{Migration, Stage};
+use warren_core::metadata::migration::{Copied, Migration, Stage};
 use warren_core::metadata::{Change, Kind, SetPermissions};
 use warren_core::name::VhostName;
 use warren_runtime::clock;
@@ -24,6 +24,8 @@ use crate::{Admin, Failure};
 
 /// The pause between surveys while no client waits, and after a failure.
 const SLOW_TICK: Duration = Duration::from_millis(500);
+/// After this time a copier that gives its messages back is closed like a frozen one.
+const GIVE_BACK_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(super) async fn supervise(node: Admin, shared: Arc<Shared>) {
     let (mut tasks, mut known) = (BTreeMap::<VhostName, JoinHandle<()>>::new(), Vec::new());
@@ -69,7 +71,7 @@ impl Shell {
             && node.metadata.leads()
         {
             if self.copier.as_ref().is_some_and(|(_, began_ms)| !Driver::may_hold(&record, *began_ms)) {
-                self.end_copier(SLOW_TICK).await;
+                self.end_copier(Vec::new(), GIVE_BACK_TIMEOUT).await;
             }
             let (now_ms, began) = (clock::now_ms(), Instant::now());
             let deadline_ms = driver.begin(&record, now_ms);
@@ -99,7 +101,7 @@ impl Shell {
             }
         }
         node.migrations.progress().remove(self.vhost.as_str());
-        self.end_copier(SLOW_TICK).await;
+        self.end_copier(Vec::new(), GIVE_BACK_TIMEOUT).await;
         self.close_probe().await;
     }
 
@@ -199,10 +201,7 @@ impl Shell {
                 Ok(())
             }
             Step::Acknowledge(originals) => {
-                if let Some((copier, _)) = &self.copier {
-                    originals.iter().for_each(|(queue, copied)| copier.acknowledge(queue.clone(), *copied));
-                }
-                self.end_copier(Duration::MAX).await;
+                self.end_copier(originals.clone(), Duration::MAX).await;
                 Ok(())
             }
             Step::Clear(next) => {
@@ -240,9 +239,9 @@ impl Shell {
         all(queues.into_iter().map(set)).await.map(drop)
     }
 
-    async fn end_copier(&mut self, within: Duration) {
+    async fn end_copier(&mut self, originals: Vec<(String, Copied)>, within: Duration) {
         if let Some((copier, _)) = self.copier.take() {
-            copier.end(within).await;
+            copier.end(originals, within).await;
         }
     }
 

@@ -67,6 +67,12 @@ fn is_internal(connection: &Value) -> bool {
     text(connection, "name").starts_with('<')
 }
 
+/// Whether a connection may be one of the migration's.
+fn may_be_own(connection: &Value, source: &Source) -> bool {
+    let product = &connection["client_properties"]["product"];
+    connection["user"] == *source.user && (product.is_null() || product == "Warren")
+}
+
 /// A client in words that stay the same when it connects again, to either broker.
 fn describe(user: &str, host: &str, name: Option<&str>) -> String {
     let name = name.map(|name| format!(" ({name:.100})")).unwrap_or_default();
@@ -134,11 +140,12 @@ impl Listing {
     }
 
     /// The clients that are not among the connections that this cluster has `relayed`.
-    pub(super) fn direct_clients(&self, relayed: &[ConnectionInfo]) -> Vec<String> {
+    pub(super) fn direct_clients(&self, source: &Source, relayed: &[ConnectionInfo]) -> Vec<String> {
         // A new connection has no properties yet. It counts as relayed if its user has a relayed one to spare.
         let mut spare = BTreeMap::<&str, i64>::new();
         relayed.iter().for_each(|row| *spare.entry(&row.user).or_default() += 1);
-        let mut connections: Vec<&Value> = self.connections.iter().filter(|one| !is_internal(one)).collect();
+        let mut connections: Vec<&Value> =
+            self.connections.iter().filter(|one| !is_internal(one) && !may_be_own(one, source)).collect();
         connections.sort_by_key(|one| one["client_properties"].is_null());
         let mut direct = Vec::new();
         for one in connections {
@@ -182,8 +189,7 @@ impl Listing {
         for connection in
             self.connections.iter().filter(|one| !is_internal(one) && !text(one, "user").starts_with(SHOVEL_USER))
         {
-            let product = &connection["client_properties"]["product"];
-            let is_own = connection["user"] == *source.user && (product.is_null() || product == "Warren");
+            let is_own = may_be_own(connection, source);
             if is_own { &mut survey.own } else { &mut survey.clients }.push(text(connection, "name").to_owned());
         }
         survey

@@ -47,7 +47,8 @@ pub struct Copier {
 
 enum Order {
     Take(Take),
-    Acknowledge(String, Copied),
+    /// See [`Copier::end`].
+    End(Vec<(String, Copied)>),
 }
 
 struct Task {
@@ -125,39 +126,67 @@ impl Copier {
         drop(self.orders_tx.send(Order::Take(take)));
     }
 
-    /// Acknowledges the first messages that were taken from a queue, if they are the `copied` ones.
-    pub fn acknowledge(&self, queue: String, copied: Copied) {
-        drop(self.orders_tx.send(Order::Acknowledge(queue, copied)));
-    }
-
     pub fn holding(&self) -> Holding {
         self.progress.borrow().clone()
     }
 
-    /// Gives back what was not acknowledged, and waits for at most this time until the source has done that.
-    pub async fn end(self, within: Duration) {
-        drop(self.orders_tx);
+    /// Acknowledges the first messages that were taken from these queues, if they are the copied ones, and gives back all
+    /// others. Waits for at most this time until the source has done that.
+    pub async fn end(self, originals: Vec<(String, Copied)>, within: Duration) {
+        drop(self.orders_tx.send(Order::End(originals)));
         drop(timeout(within, self.task).await);
     }
 }
 
 impl Task {
     async fn run(mut self, mut orders_rx: mpsc::UnboundedReceiver<Order>) {
-        if let Err(error) = self.serve(&mut orders_rx).await {
+        let originals = self.serve(&mut orders_rx).await.unwrap_or_else(|error| {
             self.progress.borrow_mut().failure = Some(error.text);
-        }
-        // RabbitMQ 4.3 does not count this as a failed delivery, unlike the end of the channel.
+            Vec::new()
+        });
         if self.source.is_channel_open {
             for (consumer_tag, _) in self.queues.iter_mut().filter_map(|queue| queue.consumer.take()) {
                 self.source.send(&Method::BasicCancel { consumer_tag, no_wait: true });
             }
+            self.acknowledge(originals.into_iter().collect());
+            drop(self.drain().await);
+            // RabbitMQ 4.3 does not count this as a failed delivery, unlike the end of the channel.
             self.source.send(&Method::BasicNack { delivery_tag: 0, multiple: true, requeue: true });
         }
         self.source.kept_bytes_max = None;
         drop(self.source.close("OK").await);
     }
 
-    async fn serve(&mut self, orders_rx: &mut mpsc::UnboundedReceiver<Order>) -> Result<()> {
+    /// Looks at the deliveries that are still on their way, because one of them may need a spare.
+    async fn drain(&mut self) -> client::Result<()> {
+        self.destination = None;
+        self.queues
+            .iter_mut()
+            .for_each(|queue| (queue.changed_at, queue.quiet) = (Some(Instant::now()), Duration::ZERO));
+        while self.queues.iter().any(|queue| queue.take.delivery_limit.is_some() && queue.quiet < 2 * ROUND_PAUSE) {
+            if let Err(next_round) = self.round {
+                sleep_until(next_round).await;
+                self.begin_round();
+            }
+            while self.round.is_ok() {
+                match self.source.next_event() {
+                    Ok(Some(event)) => drop(self.on_event(event)),
+                    Ok(None) => self.source.socket.turn().await?,
+                    Err(client::Error::Delivery(..) | client::Error::Cancelled(_)) => {}
+                    Err(error) => return Err(error),
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn begin_round(&mut self) {
+        self.round = Ok(Instant::now());
+        self.source.send(&methods::exchange_declaration(&"amq.direct".into(), None));
+    }
+
+    /// Returns the originals that are to be acknowledged.
+    async fn serve(&mut self, orders_rx: &mut mpsc::UnboundedReceiver<Order>) -> Result<Vec<(String, Copied)>> {
         loop {
             self.take_confirms()?;
             while self.publish_waiting()?
@@ -177,13 +206,10 @@ impl Task {
                 biased;
                 order = orders_rx.recv() => match order {
                     Some(Order::Take(take)) => self.take(take),
-                    Some(Order::Acknowledge(queue, copied)) => self.acknowledge(&queue, copied),
-                    None => return Ok(()),
+                    Some(Order::End(originals)) => return Ok(originals),
+                    None => return Ok(Vec::new()),
                 },
-                () = sleep_until(next_round.unwrap_or_else(Instant::now)), if next_round.is_some() => {
-                    self.round = Ok(Instant::now());
-                    self.source.send(&methods::exchange_declaration(&"amq.direct".into(), None));
-                }
+                () = sleep_until(next_round.unwrap_or_else(Instant::now)), if next_round.is_some() => self.begin_round(),
                 () = turned => {}
                 read = poll_fn(|cx| self.source.socket.poll_turn(cx, may_read)) => read.map_err(|error| self.blame(error))?,
             }
@@ -222,14 +248,34 @@ impl Task {
         self.source.send(&methods::consume(ShortStr::cut(&queue.take.queue), tag, false, arguments));
     }
 
-    fn acknowledge(&mut self, name: &str, Copied { count, mark }: Copied) {
-        let Some(queue) = self.positions.get(name).map(|at| &self.queues[*at]) else { return };
-        let held = queue.held.get(..count as usize).filter(|held| held.last().is_some_and(|last| last.1 == mark));
-        if let Some(held) = held.filter(|_| !queue.take.is_stream) {
-            let spares = queue.spares.iter().take(queue.spared.partition_point(|at| *at < count));
-            for &delivery_tag in held.iter().map(|(tag, _)| tag).chain(spares) {
-                self.source.send(&Method::BasicAck { delivery_tag, multiple: false });
+    /// One acknowledgement covers all, because a channel that closes drops the last of many for a quorum queue. So the other
+    /// messages are given back first.
+    fn acknowledge(&mut self, originals: BTreeMap<String, Copied>) {
+        let (mut last, mut others) = (0, Vec::<&u64>::new());
+        for Queue { take, held, spared, spares, .. } in self.queues.iter().filter(|queue| !queue.take.is_stream) {
+            let is_held = |copied: &&Copied| {
+                held.get(..copied.count as usize).and_then(<[_]>::last).is_some_and(|last| last.1 == copied.mark)
+            };
+            let count = originals.get(&take.queue).filter(is_held).map_or(0, |copied| copied.count);
+            if originals.contains_key(&take.queue) && count == 0 {
+                tracing::warn!(
+                    queue = take.queue,
+                    held = held.len(),
+                    "the source has other messages than the ones that were copied"
+                );
             }
+            let (held, spares) = (
+                held.split_at(count as usize),
+                spares.split_at(spares.len().min(spared.partition_point(|at| *at < count))),
+            );
+            last = held.0.iter().map(|(tag, _)| tag).chain(spares.0).fold(last, |last, tag| last.max(*tag));
+            others.extend(held.1.iter().map(|(tag, _)| tag).chain(spares.1));
+        }
+        for &delivery_tag in others.into_iter().filter(|tag| **tag < last) {
+            self.source.send(&Method::BasicNack { delivery_tag, multiple: false, requeue: true });
+        }
+        if last > 0 {
+            self.source.send(&Method::BasicAck { delivery_tag: last, multiple: true });
         }
     }
 

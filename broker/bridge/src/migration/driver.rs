@@ -10,7 +10,7 @@ use warren_core::metadata::migration::{Account, Copied, Migration, Stage, Way};
 
 use super::frames::CLOSE_STEP_MS;
 
-/// How long the source takes to put back what a closed channel held, or to obey a request that has timed out.
+/// How long the source may take to obey a request that has timed out.
 const SETTLE_MS: u64 = 1_000;
 /// A queue has delivered all that it will once it has delivered nothing for this time, in which the source has answered.
 /// That is only needed for a stream, and for a queue whose messages expire.
@@ -192,7 +192,7 @@ impl Driver {
     }
 
     pub fn on_failure(&mut self, reason: String) {
-        (self.failure, self.quiet_ms, self.has_closed) = (reason, None, false);
+        (self.failure, self.quiet_ms, self.has_closed, self.has_taken) = (reason, None, false, false);
     }
 
     /// The source knows no revisions, so it obeys a driver that was frozen, too. Returns what undoes a step that does not
@@ -322,7 +322,7 @@ impl Driver {
             Some([_, Holding { failure: Some(_), .. }]) if !is_late => return vec![Step::Acknowledge(Vec::new())],
             Some([_, holding]) => {
                 let is_awaited = |(name, moved, _): &(&String, Copied, _)| {
-                    holding.queues.get(*name).is_some_and(|it| it.received < moved.count && it.quiet_ms < QUIET_MS)
+                    holding.queues.get(*name).is_some_and(|it| it.received < moved.count && it.quiet_ms < LATE_MS)
                 };
                 if originals.iter().any(is_awaited) && !is_late {
                     return Vec::new();
@@ -331,12 +331,16 @@ impl Driver {
             // Each attempt may count as a delivery, also of messages that are no originals.
             None if originals.is_empty() || is_late || self.has_taken => {}
             None if !std::mem::replace(&mut self.has_closed, true) => return vec![Step::Close(survey.own.clone())],
-            None if !self.is_quiet(originals.iter().all(|(.., queue)| !queue.is_down), SETTLE_MS, now_ms) => {
-                return Vec::new();
-            }
             None => {
-                let are_back = originals.iter().filter(|(_, moved, queue)| queue.take.ready >= moved.count);
-                let takes = Vec::from_iter(are_back.map(|(.., queue)| queue.take.clone()));
+                let are_back =
+                    Vec::from_iter(originals.iter().filter(|(_, moved, queue)| queue.take.ready >= moved.count));
+                // The earlier copier may also have acknowledged them.
+                if are_back.len() < originals.len()
+                    && !self.is_quiet(originals.iter().all(|(.., queue)| !queue.is_down), LATE_MS, now_ms)
+                {
+                    return Vec::new();
+                }
+                let takes = Vec::from_iter(are_back.iter().map(|(.., queue)| queue.take.clone()));
                 if !takes.is_empty() {
                     self.has_taken = true;
                     return vec![Step::Take(takes)];

@@ -340,6 +340,8 @@ fn check_argument(
     let (current, received) = (or_default(current.get(key)), or_default(received.get(key)));
     let (received, current) = match (received, current) {
         (None, None) => return Ok(()),
+        // The queue may come from RabbitMQ 3, and its import has left this argument out.
+        (Some(received), None) if key == "x-queue-version" && integer(&received) == Some(1) => return Ok(()),
         (Some(received), Some(current)) if equivalent(&received, &current) => return Ok(()),
         (Some(received), Some(current)) => {
             (format!("'{}'", term::text(&received)), format!("'{}'", term::text(&current)))

@@ -71,6 +71,8 @@ fn clients_are_relayed_and_then_find_their_messages_here_although_a_node_dies() 
     fill(&mut direct, "log", &["a", "b"]);
     ctl(&new, 0, &["migrate", "start", &url]);
     refused(&new, &["set_policy", "p", ".*", r#"{"max-length":1}"#], "has not moved to this cluster yet");
+    refused(&new, &["purge_queue", "work"], "has not moved to this cluster yet");
+    refused(&new, &["delete_queue", "work"], "has not moved to this cluster yet");
 
     let (mut relayed, _) = connect(&new, 1);
     relayed.call(channel, &delete("obsolete"));

@@ -27,7 +27,16 @@ impl Admin {
         }))
     }
 
+    /// Until a migration's switch is committed, the messages here are copies that the switch relies on.
+    fn check_moved(&self, vhost: &str) -> Result<(), Failure> {
+        match self.view.catalog().stage(vhost).has_moved() {
+            true => Ok(()),
+            false => Err(Failure::invalid(Refusal::Migrating(vhost.into()).to_string())),
+        }
+    }
+
     pub(super) async fn purge(&self, vhost: &str, name: &str) -> Rows {
+        self.check_moved(vhost)?;
         let queue = self.queue(vhost, name, Cause::Invalid)?;
         if queue.kind == Kind::Stream {
             let text = format!("queue.purge not supported by stream queues {}", queue.resource());
@@ -68,6 +77,7 @@ impl Admin {
         if queue.is_hidden() {
             return Err(Failure::refused(format!("'{name}' in vhost '{vhost}' can only be deleted once it is lost")));
         }
+        self.check_moved(vhost)?;
         match ask_queue(self.directory.clone(), queue.group, &Command::Delete(delete)).await {
             Some(Reply::Deleted(deleted)) => {
                 self.submit(Change::DeleteQueue { group: queue.group }).await?;

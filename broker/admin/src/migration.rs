@@ -294,7 +294,11 @@ impl Admin {
         self.await_stage(chosen, has_ended, WAIT + Duration::from_millis(pause_ms_max)).await?;
         // What follows may take longer than the command waits, and the report then says what it waits for.
         drop(self.await_stage(chosen, |stage| !Driver::is_needed(stage), WAIT / 2).await);
-        self.await_stage(chosen, Stage::is_open, Duration::ZERO).await
+        let is_abandoned = |vhost| self.migration(vhost).is_some_and(|record| record.switch.failure == ABANDONED);
+        match chosen.iter().find(|(vhost, _)| is_abandoned(vhost)) {
+            Some((vhost, _)) => Err(refused(format!("the migration of vhost '{vhost}' has ended: {ABANDONED}"))),
+            None => self.await_stage(chosen, Stage::is_open, Duration::ZERO).await,
+        }
     }
 
     /// Does and checks all that can be done before the pause, and notes in the record who is connected, and which way each
@@ -542,6 +546,7 @@ fn row_of(vhost: &str, record: &Migration, clients: &[ConnectionInfo]) -> Migrat
         }
         Stage::Aborted => "Clients are still relayed. Point them at the source, and then delete the virtual host here.",
         Stage::Releasing => "This cluster serves the virtual host. Keep the source running until the state is `done`.",
+        Stage::Done if switch.failure == ABANDONED => "The migration has ended. Shovel what the source still has.",
         Stage::Done if switch.queues.values().any(needs_shovel) => {
             "The migration has ended. Keep the source running while `warrenctl shovel_status` shows a shovel that needs it."
         }

@@ -127,6 +127,7 @@ pub struct Driver {
     entered_ms: u64,
     has_closed: bool,
     has_taken: bool,
+    has_failed: bool,
     /// Since when nothing has kept the stage from ending.
     quiet_ms: Option<u64>,
     /// The record's accounts, with the figures of the latest survey.
@@ -180,19 +181,20 @@ impl Driver {
         if record.stage == Stage::Opening {
             return open(record, now_ms);
         } else if record.stage == Stage::Moving && record.switch.driver != self.id {
-            return undo(record, "the node that copied the messages has failed, or no longer leads. Switch again");
+            return undo(record, "the node that copied has failed, or no longer leads. Switch again in a minute");
         }
+        let advice = "Allow a longer --max-pause, or let long queues --follow";
         let cause = match (&self.failure[..], &self.obstacles[..]) {
-            ("", []) => "the source is too slow".to_owned(),
-            ("", obstacles) => obstacles.join("; "),
-            (failure, _) => failure.to_owned(),
+            ("", []) => format!("the source is too slow. {advice}"),
+            ("", obstacles) => format!("{}. {advice}", obstacles.join("; ")),
+            (failure, _) => format!("{failure}. Mend that, and switch again"),
         };
-        let seconds = record.switch.pause_ms_max / 1_000;
-        undo(record, &format!("after {seconds} s, {cause}. Allow a longer --max-pause, or let long queues --follow"))
+        undo(record, &format!("after {} s, {cause}", record.switch.pause_ms_max / 1_000))
     }
 
     pub fn on_failure(&mut self, reason: String) {
         (self.failure, self.quiet_ms, self.has_closed, self.has_taken) = (reason, None, false, false);
+        self.has_failed = true;
     }
 
     /// The source knows no revisions, so it obeys a driver that was frozen, too. Returns what undoes a step that does not
@@ -369,7 +371,8 @@ impl Driver {
         let is_late = now_ms >= self.entered_ms + RELEASE_MS_MAX;
         let has_hidden =
             |queue: &QueueSurvey| queue.is_down || (queue.total > queue.take.ready && !queue.take.is_stream);
-        let quiet_ms = if survey.queues.values().any(has_hidden) { 3 * LATE_MS } else { LATE_MS };
+        // For some seconds after the source has restarted, a quorum queue says that it is empty.
+        let quiet_ms = if self.has_failed || survey.queues.values().any(has_hidden) { 3 * LATE_MS } else { LATE_MS };
         if self.is_quiet(is_late || (steps.is_empty() && self.obstacles.is_empty()), quiet_ms, now_ms) {
             let mut next = record.at(Stage::Done);
             next.switch.failure = self.obstacles.join("; ");

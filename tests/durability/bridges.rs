@@ -213,7 +213,7 @@ fn a_shovel_that_moves_a_queue_once_also_moves_what_a_silent_node_had_prefetched
     await_status(&cluster, "the destination refuses");
     cluster.lead(0, "source", 1);
     until_ready(&mut client, channel, "source", 0);
-    cluster.signal(1, "STOP");
+    cluster.freeze(1);
     ctl(&cluster, 0, &["clear_policy", "full"]);
     until_ready(&mut client, channel, "target", 50);
     await_status(&cluster, "[]");

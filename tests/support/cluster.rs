@@ -395,6 +395,13 @@ impl Cluster {
     #[track_caller]
     pub fn freeze(&mut self, node: usize) {
         self.signal(node, "STOP");
+        // The threads run on until one of them has been scheduled to take the signal.
+        let pid = self.pid(node);
+        await_some("the node has stopped", PATIENCE, || {
+            let threads = fs::read_dir(format!("/proc/{pid}/task")).map_err(|error| error.to_string())?;
+            let mut states = threads.filter_map(|thread| fs::read_to_string(thread.ok()?.path().join("stat")).ok());
+            states.find(|stat| stat.contains(") R ") || stat.contains(") S ")).map_or(Ok(()), Err)
+        });
     }
 
     /// Resumes a frozen node with SIGCONT.

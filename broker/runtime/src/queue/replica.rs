@@ -551,19 +551,25 @@ impl QueueReplica {
         log.end()
     }
 
+    /// After a failed read, the remaining effects are dropped. The preview and the role still follow the group, because
+    /// the replica goes on until its repair begins.
     fn perform(&mut self, outputs: Vec<Output<Effect>>, now_ms: u64) -> Result<(), Error> {
+        let mut result = Ok(());
         for output in outputs {
             match output {
                 // The same poll has begun a repair, and the log cannot be read.
                 Output::Machine(_) if self.shell.core().is_repairing() => {}
-                Output::Machine(effect) if self.early.was_sent(&effect) => {}
-                Output::Machine(effect) => self.effect(effect)?,
-                Output::Role { role, term, leader } => self.role_changed(role, term, leader, now_ms)?,
+                Output::Machine(effect) if self.early.was_sent(&effect) || result.is_err() => {}
+                Output::Machine(effect) => result = self.effect(effect),
+                Output::Role { role, term, leader } => {
+                    let changed = self.role_changed(role, term, leader, now_ms);
+                    result = result.and(changed);
+                }
                 // A snapshot install or a membership change needs no action: sessions only see the leader's state.
                 Output::Restored | Output::Members => {}
             }
         }
-        Ok(())
+        result
     }
 
     fn effect(&mut self, effect: Effect) -> Result<(), Error> {

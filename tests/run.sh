@@ -185,7 +185,7 @@ fuzz() {
     # cargo-fuzz needs nightly flags, which RUSTC_BOOTSTRAP enables on the stable compiler. New inputs go to the first
     # directory; the seeds in the second are only read.
     RUSTC_BOOTSTRAP=1 CARGO_TARGET_DIR=$CARGO_TARGET_DIR/fuzz \
-      cargo fuzz run --fuzz-dir broker/fuzz "$target" --sanitizer none "$new/$target" "broker/fuzz/corpus/$target" \
+      cargo fuzz run --fuzz-dir broker/tools/fuzz "$target" --sanitizer none "$new/$target" "broker/tools/fuzz/corpus/$target" \
       -- -max_total_time=$(((${FUZZ_S:-20} + 2) / 3)) -artifact_prefix="$WORK/" -verbosity=0 -print_final_stats=1 2>&1 |
       tee "$log"
     runs=$(awk '/^stat::number_of_executed_units:/ { print $2 }' "$log")

@@ -19,8 +19,8 @@ use warren_admin::{Admin, Order, actions};
 use warren_cluster::tls::Credentials;
 use warren_config::Config;
 use warren_config::listeners::Listener;
-use warren_runtime::logins::Logins;
-use warren_runtime::stage::Stage;
+use warren_directory::stage::Stage;
+use warren_session::logins::Logins;
 
 use self::data::Data;
 use self::node::Node;
@@ -46,7 +46,7 @@ const QUORUM_CHECK_INTERVAL: Duration = Duration::from_secs(30);
 /// Runs the node until a signal or an operator stops it. Returns the [`Stage`] in which the process restarts (serving,
 /// stopped or leaving), or `None` if the process should end.
 pub fn run(config: Config, stage: Stage) -> anyhow::Result<Option<Stage>> {
-    warren_runtime::reset::finish(&config.node.data_dir)?;
+    warren_directory::reset::finish(&config.node.data_dir)?;
     match stage {
         Stage::Stopped { failed } => System::new().block_on(stopped::run_stopped(config, failed)),
         stage => System::new().block_on(run_node(config, stage)),

@@ -5,8 +5,8 @@ use warren_cluster::tls::{self, Credentials};
 use warren_cluster::transport::{AdminError, AdminRows, Identity, Membership, Secret, admin_call};
 use warren_cluster::version::Versions;
 use warren_config::{Cluster, Config};
-use warren_core::name::node_id;
-use warren_runtime::clock;
+use warren_directory::clock;
+use warren_model::name::node_id;
 
 /// The secret that both ends prove to know.
 pub fn secret(cluster: &Cluster) -> Secret {

@@ -17,10 +17,10 @@ use warren_admin_api::{Cause, Failure, JoinedRow, MemberRow, NoAddress, Request}
 use warren_cluster::tls::Credentials;
 use warren_cluster::transport::Peer;
 use warren_config::Config;
-use warren_core::metadata::Catalog;
-use warren_core::name::node_id;
+use warren_directory::reset;
 use warren_host::data_dir::{self, DIRECTORY, INCARNATION, JOINED, LOG, RESERVE};
-use warren_runtime::reset;
+use warren_machines::metadata::Catalog;
+use warren_model::name::node_id;
 
 /// The pause before a node that no seed has admitted sends its join requests again.
 const PAUSE: Duration = Duration::from_secs(1);

@@ -9,7 +9,7 @@
 //!                   ─▶ the other nodes are removed, queues continue with their surviving replicas
 //! ```
 //!
-//! [`Change::ForceRecovery`]: warren_core::metadata::Change::ForceRecovery
+//! [`Change::ForceRecovery`]: warren_machines::metadata::Change::ForceRecovery
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -20,11 +20,10 @@ use warren_admin_api::{Cause, Request};
 use warren_cluster::offline::OfflineStore;
 use warren_cluster::{GroupId, NodeId};
 use warren_config::Config;
-use warren_core::metadata::GROUP;
-use warren_core::metadata::{Catalog, MetadataMachine, Queue, SURVIVORS_MAX, recovered_cluster_id};
-use warren_core::name::node_id;
 use warren_host::data_dir::{self, RECOVERED};
-use warren_runtime::replicas::metadata::Recovery;
+use warren_machines::metadata::{Catalog, GROUP, MetadataMachine, Queue, SURVIVORS_MAX, recovered_cluster_id};
+use warren_model::name::node_id;
+use warren_replicas::replicas::metadata::Recovery;
 
 use crate::cluster_port;
 

@@ -6,16 +6,14 @@ use std::ops::ControlFlow;
 use serde_json::json;
 use tokio::sync::mpsc;
 use warren_admin::{environment, send_rows};
-use warren_admin_api::naming;
-use warren_admin_api::{Cause, Failure, MemberRow, ProcessRow, Request, Rows};
+use warren_admin_api::{Cause, Failure, MemberRow, ProcessRow, Request, Rows, naming};
 use warren_cluster::tls::Credentials;
 use warren_cluster::transport::AdminAnswer;
 use warren_config::Config;
-use warren_core::metadata::GROUP;
-use warren_core::metadata::MetadataMachine;
+use warren_directory::reset;
+use warren_directory::stage::Stage;
 use warren_host::data_dir::{DIRECTORY, INCARNATION, next_incarnation, store_number};
-use warren_runtime::reset;
-use warren_runtime::stage::Stage;
+use warren_machines::metadata::{GROUP, MetadataMachine};
 
 use crate::joining::{self, Joined};
 use crate::process::terminated;
@@ -75,7 +73,7 @@ impl StoppedNode {
             "find_node" => self.find_node(request.name("name")),
             "status" => row(json!({
                 "node": node.name,
-                "rabbitmq_version": warren_core::RABBITMQ_VERSION,
+                "rabbitmq_version": warren_model::RABBITMQ_VERSION,
                 "pid": std::process::id(),
                 "data_directory": node.data_dir.display().to_string(),
             })),

@@ -14,7 +14,7 @@ mod wills;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use warren_core::mqtt::properties::{USER_PROPERTY, put};
+use warren_model::mqtt::properties::{USER_PROPERTY, put};
 use warren_tests::amqp::{self, PATIENCE, Socket};
 use warren_tests::brokers;
 use warren_tests::cluster::await_some;

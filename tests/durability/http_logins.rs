@@ -7,7 +7,7 @@ use std::sync::{Arc, RwLock};
 use std::{fs, thread};
 
 use serde_json::{Value, json};
-use warren_core::name::percent_decode;
+use warren_model::name::percent_decode;
 use warren_tests::amqp::{Login, plain};
 use warren_tests::cluster::{Cluster, PATIENCE, await_some};
 use warren_tests::mqtt;

@@ -5,12 +5,12 @@ use std::fmt;
 use std::sync::{Arc, Mutex};
 
 use warren_cluster::GroupId;
-use warren_core::metadata::Queue;
-use warren_runtime::directory::{Inbound, SessionEvent};
-use warren_runtime::mailbox::{Mailbox, Refused};
-use warren_runtime::metadata::client::Submit;
-use warren_runtime::replicas::metadata::PeerEvent;
-use warren_runtime::replicas::owner::OwnerEvent;
+use warren_directory::directory::{Inbound, SessionEvent};
+use warren_directory::mailbox::{Mailbox, Refused};
+use warren_directory::metadata::Submit;
+use warren_machines::metadata::Queue;
+use warren_replicas::replicas::metadata::PeerEvent;
+use warren_replicas::replicas::owner::OwnerEvent;
 
 /// The actor that owns a mailbox.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

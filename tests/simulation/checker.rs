@@ -7,10 +7,10 @@ use rustc_hash::FxHasher;
 use warren_cluster::GroupId;
 use warren_cluster::group::{GroupCore, Role};
 use warren_cluster::machine::Machine;
-use warren_core::metadata::Catalog;
-use warren_core::queue::machine::QueueMachine;
+use warren_machines::metadata::Catalog;
+use warren_machines::queue::machine::QueueMachine;
 use warren_proto::record::{Events, SessionId};
-use warren_runtime::queue::replica::QueueReplica;
+use warren_replicas::queue::replica::QueueReplica;
 
 use super::client::{STREAM, letters_name, queue_name};
 use super::ledger::Ledger;

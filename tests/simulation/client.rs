@@ -7,10 +7,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
-use warren_codec::amqp10::frame as frame10;
+use warren_amqp10::codec::frame as frame10;
 use warren_codec::amqp091::frame::{self, Frame, Kind};
 use warren_codec::amqp091::{Header, Method, Properties, ShortStr, Table, Value, put_content, put_method};
-use warren_core::metadata::Catalog;
+use warren_machines::metadata::Catalog;
 
 pub(crate) use self::features::Role;
 use super::checker::{Checker, MessageId, body};

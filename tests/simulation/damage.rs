@@ -9,8 +9,8 @@ use warren_cluster::log::memory::{MemoryStore, Record};
 use warren_cluster::log::scrub::Scrub;
 use warren_cluster::log::{LogEntry, LogStore as _, Write};
 use warren_cluster::{GroupId, NodeId};
-use warren_runtime::copies::{self, Copies, Verdict};
-use warren_runtime::directory::{Inbound, Replica};
+use warren_directory::copies::{self, Copies, Verdict};
+use warren_directory::directory::{Inbound, Replica};
 
 use super::marks;
 use super::mutation::Mutation;

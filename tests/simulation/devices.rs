@@ -16,9 +16,9 @@ use std::collections::BTreeMap;
 
 use bytes::{Bytes, BytesMut};
 use warren_cluster::NodeId;
-use warren_codec::mqtt::Qos;
-use warren_runtime::session::Phase;
-use warren_runtime::session::life::LINGER_MS;
+use warren_mqtt::codec::Qos;
+use warren_session::session::Phase;
+use warren_session::session::life::LINGER_MS;
 
 pub(crate) use self::backup::Stored;
 use self::connection::{Connection, Connections, Goodbye};

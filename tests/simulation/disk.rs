@@ -16,8 +16,8 @@ use warren_cluster::log::reader::{Read, SubmitRead};
 use warren_cluster::log::remains::Remains;
 use warren_cluster::log::writer::{Backlog, Request, Stopped, Submit};
 use warren_cluster::log::{Error, LogEntry, LogStore, ReplicaState, Write};
-use warren_runtime::copies::{self, Copies};
-use warren_runtime::queue::bodies::find_bodies;
+use warren_directory::copies::{self, Copies};
+use warren_replicas::queue::bodies::find_bodies;
 
 use super::mutation::Mutation;
 use super::random::Random;

@@ -4,9 +4,9 @@ use bytes::Buf as _;
 use warren_cluster::NodeId;
 use warren_cluster::group::Role;
 use warren_cluster::transport::{Envelope, Port, Transport as _};
+use warren_directory::directory::Directory;
 use warren_proto::queue::reply::Kind as Reply;
 use warren_proto::record::{Events, SessionId, peek_read};
-use warren_runtime::directory::Directory;
 
 use super::world::{Event, World};
 

@@ -3,7 +3,7 @@
 use std::sync::atomic::Ordering;
 
 use warren_cluster::NodeId;
-use warren_runtime::contain::Panic;
+use warren_directory::contain::Panic;
 
 use super::client::Purpose;
 use super::disk::Store;
@@ -502,7 +502,7 @@ impl World {
     /// The recovery epoch of a node's replica of the group, if it runs.
     fn recovery_epoch_at(&self, node: NodeId, group: u64) -> Option<u64> {
         let process = self.nodes.get(&node)?.process.as_ref()?;
-        if group == warren_core::metadata::GROUP {
+        if group == warren_machines::metadata::GROUP {
             return Some(process.metadata.core().recovery_epoch());
         }
         Some(process.replica(group)?.core().recovery_epoch())

@@ -5,10 +5,10 @@ use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use warren_core::auth::scopes::Scopes;
-use warren_core::auth::{BackendKind, Denial, Principal, Question, Remote, Rights};
-use warren_core::metadata::{Access, Change};
-use warren_runtime::session::{Completion, Drive as _, Effect, Phase, Protocol};
+use warren_machines::auth::scopes::Scopes;
+use warren_machines::auth::{BackendKind, Denial, Principal, Question, Remote, Rights};
+use warren_machines::metadata::{Access, Change};
+use warren_session::session::{Completion, Drive as _, Effect, Phase, Protocol};
 
 use crate::mutation::Mutation;
 use crate::random::Random;

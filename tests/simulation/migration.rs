@@ -4,8 +4,8 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use warren_bridge::migration::driver::{Copying, Driver, Holding, QueueSurvey, Step, Survey, Take, needs_shovel};
-use warren_core::metadata::migration::{Account, Copied, Migration, Stage, Switch, Way};
-use warren_core::metadata::{Change, Effect, MetadataMachine, Outcome, Request, SetPermissions};
+use warren_machines::metadata::migration::{Account, Copied, Migration, Stage, Switch, Way};
+use warren_machines::metadata::{Change, Effect, MetadataMachine, Outcome, Request, SetPermissions};
 use warren_proto::machine::{Machine as _, Meta};
 use warren_proto::version;
 

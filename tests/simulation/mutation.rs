@@ -7,16 +7,16 @@ use warren_cluster::log::Write;
 use warren_cluster::log::bodies::Change;
 use warren_cluster::machine::Meta;
 use warren_codec::amqp091::Method;
-use warren_codec::mqtt::{Code, Packet, Qos};
-use warren_core::metadata::{self, GROUP};
-use warren_core::queue::machine::{Config, QueueMachine};
+use warren_directory::directory::Inbound;
+use warren_machines::metadata::{self, GROUP};
+use warren_machines::queue::machine::{Config, QueueMachine};
+use warren_mqtt::codec::{Code, Packet, Qos};
 use warren_proto::record::{
     BATCH_HEADER_LEN, Batch, BatchWriter, Command, Events, Exit, NumberRange, Outcome, SessionId, batches, system,
 };
 use warren_proto::transport::{RepairMessage, repair_message};
-use warren_runtime::directory::Inbound;
-use warren_runtime::queue::transient::TransientQueue;
-use warren_runtime::replicas::exchange::Update;
+use warren_replicas::queue::transient::TransientQueue;
+use warren_replicas::replicas::exchange::Update;
 
 /// An injected bug.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

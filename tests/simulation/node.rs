@@ -15,35 +15,33 @@ use warren_cluster::liveness::{self, Liveness};
 use warren_cluster::transport::{Peer, PeerState, Transport};
 use warren_cluster::version::{self, Versions};
 use warren_cluster::{GroupId, NodeId};
-use warren_core::auth::{Algorithm, BackendKind, PasswordHash};
-use warren_core::metadata::{
+use warren_directory::alarms::{Alarms, Bounds, Watermark};
+use warren_directory::budget::NodeMemory;
+use warren_directory::directory::{Directory, Inbound, SessionEvent};
+use warren_directory::mailbox::{Mailbox as _, MailboxRef};
+use warren_directory::metadata::MetadataClient;
+use warren_machines::auth::{Algorithm, BackendKind, PasswordHash};
+use warren_machines::metadata::{
     AddUser, Bootstrap, Catalog, Change, GROUP, NodeIncarnation, Outcome, Queue, View, recovery_epoch_of,
 };
-use warren_core::queue::client::ChannelId;
+use warren_machines::queue::client::ChannelId;
 use warren_proto::node::{AdminForward, AdminRows};
 use warren_proto::record::SessionId;
-use warren_runtime::alarms::Watermark;
-use warren_runtime::alarms::{Alarms, Bounds};
-use warren_runtime::budget::NodeMemory;
-use warren_runtime::directory::{Directory, Inbound, SessionEvent};
-use warren_runtime::internal::State;
-use warren_runtime::logins::Logins;
-use warren_runtime::mailbox::{Mailbox as _, MailboxRef};
-use warren_runtime::metadata::client::MetadataClient;
-use warren_runtime::node::Forwarded;
-use warren_runtime::node::{NodeInbox, Reports};
-use warren_runtime::queue::WakeSchedule;
-use warren_runtime::queue::replica::QueueReplica;
-use warren_runtime::queue::supervisor::{Environment, SupervisedReplica};
-use warren_runtime::queue::transient::{Pool, TransientQueue};
-use warren_runtime::replicas::exchange::ExchangeRoutes;
-use warren_runtime::replicas::metadata::{
+use warren_replicas::node::{Forwarded, NodeInbox, Reports};
+use warren_replicas::queue::WakeSchedule;
+use warren_replicas::queue::replica::QueueReplica;
+use warren_replicas::queue::supervisor::{Environment, SupervisedReplica};
+use warren_replicas::queue::transient::{Pool, TransientQueue};
+use warren_replicas::replicas::exchange::ExchangeRoutes;
+use warren_replicas::replicas::metadata::{
     Announcement, Decision, ExchangeStep, MetadataReplica, NO_MAJORITY, PeerEvent, Recovery, Rollout, Setup, Updates,
 };
-use warren_runtime::replicas::owner::{Owner, Start};
-use warren_runtime::session::counts::LimitUsage;
-use warren_runtime::session::leaders::Leaders;
-use warren_runtime::session::{self, Completion, Drive as _, Effect, Endpoints, Limits, Neighbours, Phase, Protocol};
+use warren_replicas::replicas::owner::{Owner, Start};
+use warren_session::internal::State;
+use warren_session::logins::Logins;
+use warren_session::session::counts::LimitUsage;
+use warren_session::session::leaders::Leaders;
+use warren_session::session::{self, Completion, Drive as _, Effect, Endpoints, Limits, Neighbours, Phase, Protocol};
 
 use super::boxes::{Boxes, Letter, Target};
 use super::disk::{Disk, Store};
@@ -680,7 +678,7 @@ impl NodeProcess {
             publish_timeout_ms: 10_000,
             members: self.members.clone(),
             // No run reaches this limit, but it is so low that a store often rewrites its messages.
-            mqtt: warren_core::mqtt::Settings { retained_bytes_max: 1 << 20, ..Default::default() },
+            mqtt: warren_machines::mqtt_settings::Settings { retained_bytes_max: 1 << 20, ..Default::default() },
             ..Limits::default()
         };
         let neighbours = Neighbours { replies: self.directory.replies().clone(), ..Neighbours::default() };

@@ -16,10 +16,9 @@ use warren_cluster::group::forced_recovery::{recovery_writes, replay};
 use warren_cluster::log::LogStore as _;
 use warren_cluster::version::{self, Versions};
 use warren_cluster::{GroupId, NodeId};
-use warren_core::metadata::GROUP;
-use warren_core::metadata::{Catalog, Change, MetadataMachine, Queue, recovered_cluster_id};
-use warren_runtime::queue::replica::QueueReplica;
-use warren_runtime::replicas::metadata::Recovery;
+use warren_machines::metadata::{Catalog, Change, GROUP, MetadataMachine, Queue, recovered_cluster_id};
+use warren_replicas::queue::replica::QueueReplica;
+use warren_replicas::replicas::metadata::Recovery;
 
 use super::client::Purpose;
 use super::disk::Store;

@@ -2,11 +2,11 @@
 
 use warren_cluster::NodeId;
 use warren_cluster::log::LogStore as _;
-use warren_core::metadata::GROUP;
-use warren_core::queue::machine::Stats;
+use warren_machines::metadata::GROUP;
+use warren_machines::queue::machine::Stats;
 use warren_proto::record::{Exit, SessionId};
-use warren_runtime::queue::replica::IDLE_LOG_BYTES_MAX;
-use warren_runtime::session::Drive as _;
+use warren_replicas::queue::replica::IDLE_LOG_BYTES_MAX;
+use warren_session::session::Drive as _;
 
 use super::client::{Purpose, letters_name};
 use super::node::NodeProcess;
@@ -252,7 +252,7 @@ impl World {
         process.is_some_and(|process| process.has_session(session))
     }
 
-    pub(super) fn replicas(&self, group: u64) -> impl Iterator<Item = &warren_runtime::queue::replica::QueueReplica> {
+    pub(super) fn replicas(&self, group: u64) -> impl Iterator<Item = &warren_replicas::queue::replica::QueueReplica> {
         let processes = self.nodes.values().filter_map(|node| node.process.as_ref());
         processes.filter_map(move |process| process.replica(group))
     }

@@ -15,7 +15,7 @@ use std::sync::Arc;
 use warren_cluster::log::bodies::BODY_LEN_MIN;
 use warren_cluster::{GroupId, NodeId};
 use warren_codec::amqp091::{Method, Table};
-use warren_core::metadata::{Bind, Binding, Catalog, Change, DeclareQueue, Destination, Placement, Queue};
+use warren_machines::metadata::{Bind, Binding, Catalog, Change, DeclareQueue, Destination, Placement, Queue};
 use warren_proto::record::SessionId;
 
 use super::checker::{MessageId, body, name};

@@ -9,7 +9,7 @@ use warren_cluster::log::LogStore as _;
 use warren_cluster::log::reader::Read;
 use warren_cluster::transport::{Envelope, OutgoingSnapshot};
 use warren_cluster::{GroupId, NodeId, version};
-use warren_core::metadata::GROUP;
+use warren_machines::metadata::GROUP;
 
 pub(crate) use self::scenario::Scenario;
 use self::seats::Seat;

@@ -8,7 +8,7 @@ use std::net::TcpStream;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-pub use warren_codec::mqtt::{Code, Connect, Options, Packet, Properties, Publish, Qos, Version};
+pub use warren_mqtt::codec::{Code, Connect, Options, Packet, Properties, Publish, Qos, Version};
 
 use crate::amqp::{Input, PATIENCE, Socket};
 

@@ -6,11 +6,11 @@ use anyhow::Context as _;
 use warren_cluster::log::{self, Identity, LogStore};
 use warren_cluster::offline::OfflineStore;
 use warren_config::Config;
+use warren_directory::alarms::Reserve;
+use warren_directory::{fatal, files, stage};
 use warren_host::data_dir::{DIRECTORY, INCARNATION, LOG, SET_ASIDE, first_incarnation, next_incarnation};
-use warren_runtime::alarms::Reserve;
-use warren_runtime::queue::bodies::find_bodies;
-use warren_runtime::replicas::metadata::Recovery;
-use warren_runtime::{fatal, files, stage};
+use warren_replicas::queue::bodies::find_bodies;
+use warren_replicas::replicas::metadata::Recovery;
 use warren_store::RocksStore;
 
 use super::{Certificates, rebuild, stopped, vanished};

@@ -16,23 +16,21 @@ use warren_cluster::log::writer::Writer;
 use warren_cluster::transport::{self, GrpcTransport, Peer, Transport};
 use warren_cluster::version::{self, Versions};
 use warren_config::Config;
-use warren_core::auth::PasswordHash;
-use warren_core::metadata::{AddUser, Bootstrap, NodeIncarnation, View};
-use warren_core::name::node_id;
+use warren_directory::alarms::{Alarms, Bounds};
+use warren_directory::budget::{Budget, NodeMemory};
+use warren_directory::directory::Directory;
+use warren_directory::metadata::MetadataClient;
+use warren_directory::stage::Stage;
+use warren_directory::{clock, fatal, statistics};
+use warren_machines::auth::PasswordHash;
+use warren_machines::metadata::{AddUser, Bootstrap, NodeIncarnation, View};
+use warren_model::name::node_id;
 use warren_proto::node::{ClockQuery, node_message::Kind};
-use warren_runtime::alarms::{Alarms, Bounds};
-use warren_runtime::budget::{Budget, NodeMemory};
-use warren_runtime::clock;
-use warren_runtime::directory::Directory;
-use warren_runtime::fatal;
-use warren_runtime::metadata::client::MetadataClient;
-use warren_runtime::node::{NodeInbox, Reports, broadcasts};
-use warren_runtime::queue::transient::Pool;
-use warren_runtime::replicas::actor::{Environment, ReplicasActor};
-use warren_runtime::replicas::metadata::{Announcement, PeerEvent};
-use warren_runtime::session::counts::ConnectionCounts;
-use warren_runtime::stage::Stage;
-use warren_runtime::statistics;
+use warren_replicas::node::{NodeInbox, Reports, broadcasts};
+use warren_replicas::queue::transient::Pool;
+use warren_replicas::replicas::actor::{Environment, ReplicasActor};
+use warren_replicas::replicas::metadata::{Announcement, PeerEvent};
+use warren_session::session::counts::ConnectionCounts;
 
 use super::Certificates;
 use super::data::Data;
@@ -158,7 +156,7 @@ impl Node {
         let peer_links = GrpcTransport::bind(identity, config.cluster.listen.resolve()?, first_peers, options)?;
         let transport = peer_links.transport();
 
-        let view = View::with_clock(warren_runtime::clock::own_ms);
+        let view = View::with_clock(warren_directory::clock::own_ms);
         let directory =
             Arc::new(Directory::new(node_incarnation, view.clone(), transport.clone()).with_previews(previews(config)));
         let writer = Arc::new(Writer::start(data.store.clone(), |error| fatal::stop(&error))?);

@@ -28,14 +28,14 @@ use warren_cluster::log::{self, Identity, LogStore, ReplicaState, Write};
 use warren_cluster::tls::Credentials;
 use warren_cluster::{GroupId, NodeId};
 use warren_config::Config;
-use warren_core::metadata::{GROUP, View};
-use warren_core::name::node_id;
+use warren_directory::directory::{Directory, Inbound};
+use warren_directory::{clock, fatal};
 use warren_host::data_dir::{
     self, DAMAGE, DIRECTORY, INCARNATION, JOINED, LOG, OUTDATED, REBUILD, RECOVERED, REPLACED, SET_ASIDE, remove,
 };
-use warren_runtime::directory::{Directory, Inbound};
-use warren_runtime::queue::bodies::find_bodies;
-use warren_runtime::{clock, fatal};
+use warren_machines::metadata::{GROUP, View};
+use warren_model::name::node_id;
+use warren_replicas::queue::bodies::find_bodies;
 use warren_store::{DamagedStore, RocksStore};
 
 mod room;

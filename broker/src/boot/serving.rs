@@ -12,21 +12,21 @@ use warren_admin::{Admin, actions};
 use warren_cluster::admission::Admission;
 use warren_config::Config;
 use warren_config::listeners::Serves;
-use warren_core::auth::Mechanism;
+use warren_directory::alarms::{ActiveAlarms, Alarms, Changes, Watch};
+use warren_directory::budget::{Budget, NodeMemory};
+use warren_directory::directory::Directory;
+use warren_directory::files::Sockets;
+use warren_directory::reset;
+use warren_directory::stage::{self, Stage};
+use warren_machines::auth::Mechanism;
+use warren_net::connection::registry::Registry;
+use warren_net::connection::{Port, Service, tls, websocket};
+use warren_net::listener::{InternalSessions, Listener};
 use warren_proto::node;
 use warren_proto::node::node_message::Kind;
-use warren_runtime::alarms::{ActiveAlarms, Alarms, Changes, Watch};
-use warren_runtime::budget::{Budget, NodeMemory};
-use warren_runtime::connection::registry::Registry;
-use warren_runtime::connection::{Port, Service, tls, websocket};
-use warren_runtime::directory::Directory;
-use warren_runtime::files::Sockets;
-use warren_runtime::listener::{InternalSessions, Listener};
-use warren_runtime::replicas::metadata::NO_MAJORITY;
-use warren_runtime::reset;
-use warren_runtime::session::limits::{BUFFER_BYTES_MAX, unauthenticated_max};
-use warren_runtime::session::{Limits, Neighbours, Offer, host};
-use warren_runtime::stage::{self, Stage};
+use warren_replicas::replicas::metadata::NO_MAJORITY;
+use warren_session::session::limits::{BUFFER_BYTES_MAX, unauthenticated_max};
+use warren_session::session::{Limits, Neighbours, Offer, host};
 
 use super::node::Node;
 use super::{Certificates, ShutdownSignal};
@@ -127,7 +127,7 @@ impl Node {
             global_prefetch: config.amqp.global_prefetch,
             transaction_messages_max: config.amqp.transaction_messages_max,
             interceptors: config.interceptors,
-            wall_ms: warren_runtime::clock::now_ms,
+            wall_ms: warren_directory::clock::now_ms,
             keepalive: config.amqp.keepalive,
             queues_max: config.cluster.queues_max,
             exchanges_max: config.cluster.exchanges_max,

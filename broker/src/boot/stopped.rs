@@ -13,8 +13,8 @@ use warren_cluster::transport::{
     self, AdminAnswer, AdminHandler, Envelope, GrpcTransport, Inbox, PeerState, Refused, SnapshotOffer, SnapshotSink,
 };
 use warren_config::Config;
+use warren_directory::stage::Stage;
 use warren_host::data_dir::{DIRECTORY, INCARNATION, stored_number};
-use warren_runtime::stage::Stage;
 
 use super::data::open_replicas;
 use crate::renewal;

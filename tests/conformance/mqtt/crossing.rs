@@ -1,6 +1,6 @@
 //! Messages cross to and from both versions of AMQP through `amq.topic`.
 
-use warren_core::mqtt::properties::{CONTENT_TYPE, CORRELATION_DATA, RESPONSE_TOPIC};
+use warren_model::mqtt::properties::{CONTENT_TYPE, CORRELATION_DATA, RESPONSE_TOPIC};
 use warren_tests::amqp::wire::{self, Table, Value};
 use warren_tests::amqp10::{self, annotations, application, binary, data, symbol};
 use warren_tests::{map, of};

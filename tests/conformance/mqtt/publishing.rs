@@ -1,6 +1,6 @@
 //! What a publisher is answered, and what becomes of its topics and properties.
 
-use warren_core::mqtt::properties::{CONTENT_TYPE, CORRELATION_DATA, PAYLOAD_FORMAT, RESPONSE_TOPIC};
+use warren_model::mqtt::properties::{CONTENT_TYPE, CORRELATION_DATA, PAYLOAD_FORMAT, RESPONSE_TOPIC};
 use warren_tests::amqp::wire::{Table, Value};
 
 use super::*;

@@ -4,13 +4,13 @@
 //! missing, their link is refused and they reconnect.
 
 use bytes::BytesMut;
-use warren_codec::amqp10::performative::{
+use warren_amqp10::codec::performative::{
     AnyTarget, Attach, Begin, Disposition, Flow, Modified, Open, Rejected, SaslInit, Source, State, Symbol, Target,
     Transfer,
 };
-use warren_codec::amqp10::{Performative, fault, frame};
+use warren_amqp10::codec::{Performative, fault, frame};
 use warren_codec::amqp091::Method;
-use warren_core::amqp10::{Value, Writer};
+use warren_model::amqp10::{Value, Writer};
 
 use super::{Checker, Client, Options, Phase, Purpose, Random, STREAM, queue_name};
 

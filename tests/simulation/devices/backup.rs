@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use warren_core::message;
+use warren_model::message;
 use warren_proto::backup::Message;
 
 use super::promises::number_in;

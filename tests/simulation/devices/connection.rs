@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use bytes::BytesMut;
 use warren_cluster::NodeId;
-use warren_codec::mqtt::{Packet, Version};
+use warren_mqtt::codec::{Packet, Version};
 
 /// All connections that devices have opened, by the keys of their sessions, which ascend.
 pub(super) type Connections = BTreeMap<u64, Connection>;

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use warren_cluster::NodeId;
-use warren_codec::mqtt::{Code, Connect, Options, Packet, Properties, Publish, Qos, Version};
+use warren_mqtt::codec::{Code, Connect, Options, Packet, Properties, Publish, Qos, Version};
 
 use super::Shared;
 use super::connection::{Connection, Goodbye};

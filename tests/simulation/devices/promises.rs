@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use warren_codec::mqtt::{Publish, Qos};
+use warren_mqtt::codec::{Publish, Qos};
 
 use super::connection::{Connection, Connections, Goodbye};
 

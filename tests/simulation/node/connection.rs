@@ -3,8 +3,8 @@
 use bytes::BytesMut;
 use tokio::sync::oneshot;
 use warren_cluster::GroupId;
-use warren_core::metadata::Change;
-use warren_runtime::session::Drive as _;
+use warren_machines::metadata::Change;
+use warren_session::session::Drive as _;
 
 use super::{Completion, Effect, LimitUsage, Session};
 

@@ -9,12 +9,13 @@ use bytes::Bytes;
 use prost::Message as _;
 use tokio::sync::oneshot::{self, Receiver, error::TryRecvError};
 use warren_cluster::{GroupId, NodeId};
-use warren_core::backup::{
+use warren_directory::directory::Inbound;
+use warren_machines::backup::{
     Action, Ask, Backup, CUTS_MAX, Error, IDLE_TIMEOUT_MS, Outcome, RENEW_MS, Reply, Step, StepResult,
 };
-use warren_core::{message, metadata};
+use warren_machines::metadata;
+use warren_model::message;
 use warren_proto::backup::{Message, Record, record::Kind};
-use warren_runtime::directory::Inbound;
 
 use super::{Event, World};
 use crate::checker::{MessageId, name};

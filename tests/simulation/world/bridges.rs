@@ -8,12 +8,12 @@ use serde_json::json;
 use warren_bridge::definition::{SHOVEL, UPSTREAM};
 use warren_bridge::port::{self, Command, Consumer, Message, Port as _};
 use warren_cluster::NodeId;
-use warren_core::metadata::{
+use warren_machines::metadata::{
     ApplyTo, Bind, Change, DeclareQueue, Destination, NodeIncarnation, Parameter, Placement, SetPolicy,
 };
-use warren_core::model::Table;
+use warren_model::types::Table;
 use warren_proto::record::SessionId;
-use warren_runtime::internal::Queues;
+use warren_session::internal::Queues;
 
 use self::end::End;
 use self::host::{Host, Shared};

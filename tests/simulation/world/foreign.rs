@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 
 use warren_cluster::NodeId;
 use warren_cluster::log::LogStore as _;
-use warren_core::metadata::GROUP;
+use warren_machines::metadata::GROUP;
 
 use super::{Event, Node, Store, World};
 

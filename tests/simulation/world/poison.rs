@@ -9,9 +9,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use warren_cluster::GroupId;
 use warren_cluster::transport::{Envelope, Inbox as _, Port};
-use warren_core::metadata::{Change, DescribeVhost};
+use warren_directory::contain::contain;
+use warren_machines::metadata::{Change, DescribeVhost};
 use warren_proto::record::{Command, system};
-use warren_runtime::contain::contain;
 
 use super::{Event, NodeProcess, World};
 

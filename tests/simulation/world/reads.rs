@@ -2,7 +2,7 @@
 
 use warren_cluster::log::reader::{Fetched as _, Read};
 use warren_cluster::{GroupId, NodeId};
-use warren_runtime::node::Reports;
+use warren_replicas::node::Reports;
 
 use super::{Event, World};
 use crate::mutation::Mutation;

@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use warren_cluster::NodeId;
 use warren_cluster::group::Role;
-use warren_core::metadata::{Catalog, Change, DeclareQueue, Placement, Queue, Wish};
-use warren_core::model::Table;
+use warren_machines::metadata::{Catalog, Change, DeclareQueue, Placement, Queue, Wish};
+use warren_model::types::Table;
 
 use super::{Event, Summary, World};
 use crate::checker::Violation;

@@ -3,9 +3,9 @@
 use warren_cluster::log::memory::Record;
 use warren_cluster::log::{LogStore as _, ReplicaState};
 use warren_cluster::{GroupId, NodeId};
-use warren_core::metadata::arguments::LeaderLocator;
-use warren_core::metadata::{Change, DeclareQueue, Placement, place_replicas};
-use warren_core::model::Table;
+use warren_machines::metadata::arguments::LeaderLocator;
+use warren_machines::metadata::{Change, DeclareQueue, Placement, place_replicas};
+use warren_model::types::Table;
 use warren_proto::record::{BATCH_HEADER_LEN, Stored, publishes};
 
 use super::{Event, Summary, World};

@@ -30,7 +30,7 @@ fn measure(args: Vec<OsString>) -> Result<(), Error> {
         return warren_perf::check::run(options, &mut io::stdout());
     }
     if let Some(size) = options.crowd {
-        warren_runtime::files::raise_limit();
+        warren_directory::files::raise_limit();
         return warren_perf::crowd::run(options, size, &mut io::stdout());
     }
     let report = warren_perf::measure(&options)?;

@@ -4,11 +4,10 @@ use std::io::{Write as _, stderr, stdout};
 use std::process::ExitCode;
 
 use warren_admin::log_level;
-use warren_broker::boot;
-use warren_broker::startup;
+use warren_broker::{boot, startup};
 use warren_config::{Config, EXIT_CONFIG};
-use warren_runtime::fatal::{EXIT_BROKEN, EXIT_STORE};
-use warren_runtime::stage::Stage;
+use warren_directory::fatal::{EXIT_BROKEN, EXIT_STORE};
+use warren_directory::stage::Stage;
 
 pub(super) fn main() -> ExitCode {
     let config = match Config::of_process() {

@@ -15,10 +15,10 @@ use warren_cluster::log;
 use warren_cluster::log::bodies::{BODY_LEN_MIN, Stripped};
 use warren_cluster::tls::Credentials;
 use warren_config::Config;
+use warren_directory::clock;
+use warren_directory::copies::{self, Copies};
+use warren_directory::files::free_bytes;
 use warren_host::data_dir::{RESERVE, remove};
-use warren_runtime::clock;
-use warren_runtime::copies::{self, Copies};
-use warren_runtime::files::free_bytes;
 use warren_store::{RocksStore, WORKING_BYTES};
 
 use crate::joining;

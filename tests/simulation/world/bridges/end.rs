@@ -4,10 +4,10 @@ use std::collections::VecDeque;
 
 use warren_bridge::port::{Command, Error, Event, Local, Message, Port, Result};
 use warren_cluster::NodeId;
-use warren_core::auth::Principal;
-use warren_core::metadata::View;
-use warren_runtime::internal::{Queues, State};
-use warren_runtime::session::{Protocol as _, Reason, Refusal};
+use warren_machines::auth::Principal;
+use warren_machines::metadata::View;
+use warren_session::internal::{Queues, State};
+use warren_session::session::{Protocol as _, Reason, Refusal};
 
 use super::World;
 use crate::mutation::Mutation;

@@ -6,8 +6,8 @@ use warren_bridge::ownership::{Assignment, Effect, Facts, Ownership, Stop};
 use warren_bridge::port::{Consumer, Message};
 use warren_bridge::pump::{Input, Memory, Next, Plan, Pump};
 use warren_cluster::NodeId;
-use warren_core::metadata::{Checkpoint, NodeIncarnation, Outcome};
-use warren_runtime::directory::Inbound;
+use warren_directory::directory::Inbound;
+use warren_machines::metadata::{Checkpoint, NodeIncarnation, Outcome};
 
 use super::end::End;
 use super::{EXCHANGE, Kind, Life, SOURCE, STEADY_NODE, Setup, TARGET, World};

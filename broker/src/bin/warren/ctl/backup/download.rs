@@ -10,7 +10,7 @@ use bytes::Bytes;
 use tokio::time::{Instant, sleep, timeout};
 use warren_admin_api::{BackupCall, Cause, Failure};
 use warren_broker::process::terminated;
-use warren_core::backup::{Action, Backup, Error, Outcome, RENEW_MS, Reply, Step};
+use warren_machines::backup::{Action, Backup, Error, Outcome, RENEW_MS, Reply, Step};
 use warren_proto::backup::{End, Header, Queue, record::Kind};
 
 use super::file::{Writer, decode, encode};

@@ -8,8 +8,8 @@ use serde::de::DeserializeOwned;
 use tokio::time::{Instant, sleep, timeout};
 use warren_admin_api::{Cause, Failure, Request};
 use warren_cluster::transport::{AdminItem, AdminRows};
-use warren_core::backup::{PATIENCE_MS, RENEW_MS};
 use warren_ctl::Invocation;
+use warren_machines::backup::{PATIENCE_MS, RENEW_MS};
 
 use super::super::{connect, find_node};
 use super::not_understood;

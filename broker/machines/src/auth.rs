@@ -1,0 +1,331 @@
+//! Authentication: password hashes, SASL responses and loopback users.
+//!
+//! Pure: callers generate salts and look up users.
+
+use std::net::IpAddr;
+
+use argon2::Argon2;
+use base64::engine::general_purpose::{GeneralPurpose, PAD, STANDARD as BASE64};
+use base64::{Engine as _, alphabet};
+use bytes::Bytes;
+use md5::Md5;
+use sha2::{Digest, Sha256, Sha512};
+use subtle::ConstantTimeEq as _;
+
+pub use self::caller::{Caller, Setter, UserKey};
+pub use self::principal::{
+    Access, BackendKind, BackendPair, Claim, Denial, Password, Principal, Question, Remote, Rights,
+};
+use warren_model::types::{Table, Value};
+
+mod caller;
+mod principal;
+pub mod scopes;
+
+/// How a password is hashed. RabbitMQ has all of these algorithms except Argon2id.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Algorithm {
+    #[default]
+    Sha256,
+    Sha512,
+    Md5,
+    /// Memory-hard and slow, so that a stolen hash is expensive to crack. See [`ARGON2ID`].
+    Argon2id,
+}
+
+/// The Argon2id parameters that OWASP recommends: 7 MiB of memory, 5 passes, one thread. Different parameters would
+/// need a new [`Algorithm`] variant.
+const ARGON2ID: (u32, u32, u32) = (7 << 10, 5, 1);
+
+impl Algorithm {
+    const ALL: [Self; 4] = [Self::Sha256, Self::Sha512, Self::Md5, Self::Argon2id];
+
+    /// The algorithm's name in definition files and the HTTP API.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Sha256 => "rabbit_password_hashing_sha256",
+            Self::Sha512 => "rabbit_password_hashing_sha512",
+            Self::Md5 => "rabbit_password_hashing_md5",
+            Self::Argon2id => "warren_password_hashing_argon2id",
+        }
+    }
+
+    /// The algorithm with this name.
+    pub fn from_name(name: &str) -> Option<Self> {
+        Self::ALL.into_iter().find(|algorithm| algorithm.name() == name)
+    }
+
+    fn digest(self, salt: &[u8], password: &[u8]) -> Vec<u8> {
+        match self {
+            Self::Sha256 => digest::<Sha256>(salt, password),
+            Self::Sha512 => digest::<Sha512>(salt, password),
+            Self::Md5 => digest::<Md5>(salt, password),
+            Self::Argon2id => argon2id(salt, password),
+        }
+    }
+
+    fn digest_len(self) -> usize {
+        match self {
+            Self::Sha256 => 32,
+            Self::Sha512 => 64,
+            Self::Md5 => 16,
+            Self::Argon2id => 32,
+        }
+    }
+
+    fn salt_len(self) -> usize {
+        match self {
+            Self::Sha256 | Self::Sha512 | Self::Md5 => 4,
+            Self::Argon2id => SALT_LEN_MAX,
+        }
+    }
+}
+
+fn digest<D: Digest>(salt: &[u8], password: &[u8]) -> Vec<u8> {
+    let digest = D::new().chain_update(salt).chain_update(password);
+    digest.finalize().to_vec()
+}
+
+fn argon2id(salt: &[u8], password: &[u8]) -> Vec<u8> {
+    let (memory_kib, passes, threads) = ARGON2ID;
+    let params = argon2::Params::new(memory_kib, passes, threads, None).expect("the parameters are valid");
+    let argon2 = Argon2::new(argon2::Algorithm::Argon2id, argon2::Version::V0x13, params);
+    let mut digest = vec![0; Algorithm::Argon2id.digest_len()];
+    let hashed = argon2.hash_password_into(password, salt, &mut digest);
+    hashed.expect("lengths of salt and digest are valid, and no password has 4 GiB");
+    digest
+}
+
+const SALT_LEN_MAX: usize = 16;
+
+/// Like RabbitMQ, allows trailing bits in the last character. The caller strips white space first.
+const LENIENT_BASE64: GeneralPurpose =
+    GeneralPurpose::new(&alphabet::STANDARD, PAD.with_decode_allow_trailing_bits(true));
+
+/// The text is not valid base64.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("no base64")]
+pub struct NotBase64;
+
+/// A salted password: four octets of salt, or 16 with Argon2id, then the digest of salt and password.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct PasswordHash {
+    algorithm: Algorithm,
+    salted: Bytes,
+}
+
+impl PasswordHash {
+    /// Hashes `password`; `salt` must be random. Algorithms with a shorter salt use its first octets.
+    pub fn new(algorithm: Algorithm, salt: [u8; SALT_LEN_MAX], password: &[u8]) -> Self {
+        let salt = &salt[..algorithm.salt_len()];
+        let mut salted = salt.to_vec();
+        salted.extend_from_slice(&algorithm.digest(salt, password));
+        Self { algorithm, salted: salted.into() }
+    }
+
+    /// Builds a hash from its stored salt and digest; `None` if the length is wrong for the algorithm.
+    pub fn from_bytes(algorithm: Algorithm, salted: Bytes) -> Option<Self> {
+        (salted.len() == algorithm.salt_len() + algorithm.digest_len()).then_some(Self { algorithm, salted })
+    }
+
+    /// Builds a hash from its salt and digest in base64, the form used in definition files.
+    pub fn from_base64(algorithm: Algorithm, text: &str) -> Option<Self> {
+        Self::from_bytes(algorithm, BASE64.decode(text).ok()?.into())
+    }
+
+    /// Parses a hash from a definitions file. Without `algorithm`, it is inferred from the length. Returns `None` if
+    /// the length does not fit. RabbitMQ imports such users too, but no password works for them.
+    pub fn imported(algorithm: Option<Algorithm>, text: &str) -> Result<Option<Self>, NotBase64> {
+        let text: String = text.split_ascii_whitespace().collect();
+        let salted: Bytes = LENIENT_BASE64.decode(text).map_err(|_| NotBase64)?.into();
+        let candidates = match &algorithm {
+            Some(algorithm) => std::slice::from_ref(algorithm),
+            None => &Algorithm::ALL,
+        };
+        Ok(candidates.iter().find_map(|algorithm| Self::from_bytes(*algorithm, salted.clone())))
+    }
+
+    /// Parses a base64 hash, inferring the algorithm from its length.
+    pub fn of_any_algorithm(text: &str) -> Option<Self> {
+        Algorithm::ALL.into_iter().find_map(|algorithm| Self::from_base64(algorithm, text))
+    }
+
+    pub fn algorithm(&self) -> Algorithm {
+        self.algorithm
+    }
+
+    /// The stored form of the hash: the salt followed by the digest.
+    pub fn as_bytes(&self) -> &Bytes {
+        &self.salted
+    }
+
+    pub fn to_base64(&self) -> String {
+        BASE64.encode(&self.salted)
+    }
+
+    /// Whether `password` is the one that was hashed. The comparison takes constant time.
+    pub fn verify(&self, password: &[u8]) -> bool {
+        let (salt, digest) = self.salted.split_at(self.algorithm.salt_len());
+        self.algorithm.digest(salt, password).ct_eq(digest).into()
+    }
+}
+
+/// A user name and a password that have to be checked.
+#[derive(Clone, PartialEq, Eq)]
+pub struct LoginAttempt {
+    /// The client's address.
+    pub peer: IpAddr,
+    /// The user's name.
+    pub user: String,
+    /// The user's password hash. `None` if the user does not exist, or the login must fail whatever the password.
+    pub hash: Option<PasswordHash>,
+    /// The password that the client has sent.
+    pub password: Vec<u8>,
+}
+
+impl std::fmt::Debug for LoginAttempt {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("LoginAttempt").field("peer", &self.peer).field("user", &self.user).finish_non_exhaustive()
+    }
+}
+
+/// The SASL mechanisms on offer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Mechanism {
+    Plain,
+    Amqplain,
+    /// The user name comes from the client's certificate.
+    External,
+    /// The user comes from the node's configuration.
+    Anonymous,
+}
+
+impl Mechanism {
+    /// All SASL mechanisms, in order of preference.
+    pub const ALL: [Self; 4] = [Self::Plain, Self::Amqplain, Self::External, Self::Anonymous];
+
+    /// The mechanisms that connection.start offers. EXTERNAL requires a client certificate, and ANONYMOUS a configured
+    /// anonymous user.
+    pub fn offer(is_certified: bool, has_anonymous: bool) -> impl Iterator<Item = Self> {
+        Self::ALL.into_iter().filter(move |mechanism| match mechanism {
+            Self::Plain | Self::Amqplain => true,
+            Self::External => is_certified,
+            Self::Anonymous => has_anonymous,
+        })
+    }
+
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Plain => "PLAIN",
+            Self::Amqplain => "AMQPLAIN",
+            Self::External => "EXTERNAL",
+            Self::Anonymous => "ANONYMOUS",
+        }
+    }
+}
+
+/// Which part of a client's certificate gives the user name, like RabbitMQ's `ssl_cert_login_from`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum CertLogin {
+    /// The subject's distinguished name, in RFC 4514 format.
+    #[default]
+    DistinguishedName,
+    /// The subject's common name; several are joined with commas.
+    CommonName,
+    /// A subject alternative name. Separate options select its type and index.
+    SubjectAlternativeName,
+}
+
+/// The type of subject alternative name that gives the user name, like RabbitMQ's `ssl_cert_login_san_type`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum SanType {
+    #[default]
+    Dns,
+    Email,
+    Ip,
+    Uri,
+}
+
+/// The settings for extracting the user name from a client's certificate.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct CertName {
+    pub from: CertLogin,
+    pub san_type: SanType,
+    /// Which of the certificate's alternative names of type `san_type` to use, counted from 0.
+    pub san_index: usize,
+}
+
+/// A user name and a password.
+#[derive(Clone, PartialEq, Eq)]
+pub struct Credentials {
+    pub user: String,
+    pub password: Bytes,
+}
+
+impl std::fmt::Debug for Credentials {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Credentials").field("user", &self.user).finish_non_exhaustive()
+    }
+}
+
+/// Whether this has the form of a signed JSON Web Token: three parts, of which the first is a JSON object in base64.
+pub fn is_token(text: &[u8]) -> bool {
+    let mut parts = text.split(|byte| *byte == b'.');
+    let header = parts.next().and_then(|header| base64::prelude::BASE64_URL_SAFE_NO_PAD.decode(header).ok());
+    parts.count() == 2 && header.is_some_and(|json| json.starts_with(b"{") && json.trim_ascii_end().ends_with(b"}"))
+}
+
+/// How a client says who it is.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Identity {
+    /// A protocol without SASL passes [`Mechanism::Plain`].
+    Password(Mechanism, Credentials),
+    Certificate,
+    Anonymous,
+}
+
+impl Identity {
+    /// Reads a SASL response. Those of EXTERNAL and ANONYMOUS carry no credentials.
+    pub fn from_sasl(name: &str, response: &Bytes) -> Result<Self, String> {
+        let mechanism = Mechanism::ALL.into_iter().find(|mechanism| mechanism.name() == name);
+        let mechanism = mechanism.ok_or_else(|| format!("unsupported authentication mechanism '{name}'"))?;
+        let credentials = match mechanism {
+            Mechanism::Plain => Credentials::plain(response),
+            Mechanism::Amqplain => Credentials::amqplain(response),
+            Mechanism::External => return Ok(Self::Certificate),
+            Mechanism::Anonymous => return Ok(Self::Anonymous),
+        };
+        Ok(Self::Password(mechanism, credentials.ok_or_else(|| format!("malformed response for mechanism {name}"))?))
+    }
+}
+
+impl Credentials {
+    /// Parses a PLAIN response: NUL, user, NUL, password. The leading authorization identity must be empty.
+    fn plain(response: &Bytes) -> Option<Self> {
+        let mut parts = response.splitn(3, |byte| *byte == 0);
+        let (authzid, user, password) = (parts.next()?, parts.next()?, parts.next()?);
+        if !authzid.is_empty() || password.contains(&0) {
+            return None;
+        }
+        Some(Self { user: std::str::from_utf8(user).ok()?.to_owned(), password: Bytes::copy_from_slice(password) })
+    }
+
+    /// Parses an AMQPLAIN response: a field table without its length prefix, with the fields LOGIN and PASSWORD.
+    fn amqplain(response: &Bytes) -> Option<Self> {
+        let table = Table::decode_fields(response).ok()?;
+        let text = |name| match table.get(name) {
+            Some(Value::LongStr(text)) => Some(text),
+            _ => None,
+        };
+        let user = std::str::from_utf8(text("LOGIN")?).ok()?.to_owned();
+        Some(Self { user, password: Bytes::copy_from_slice(text("PASSWORD")?) })
+    }
+}
+
+/// Whether `user` may connect from `peer`. The `loopback_users` may only connect from a loopback address.
+pub fn may_connect_from<N: AsRef<str>>(user: &str, peer: IpAddr, loopback_users: &[N]) -> bool {
+    peer.to_canonical().is_loopback() || !loopback_users.iter().any(|name| name.as_ref() == user)
+}
+
+#[cfg(test)]
+mod tests;

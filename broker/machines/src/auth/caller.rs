@@ -1,0 +1,96 @@
+//! A principal outside a session: the caller of an HTTP request, and the setter of a shovel or an upstream.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+
+use super::{BackendKind, Principal, Rights};
+use warren_model::name::UserName;
+
+/// A realm and a name. It tells a user from a namesake in another backend.
+pub type UserKey = (BackendKind, UserName);
+
+impl Principal {
+    pub fn user_key(&self) -> UserKey {
+        (self.realm(), self.name.clone())
+    }
+
+    /// Whether the user table alone has decided about this principal, so that its name says everything.
+    pub fn is_only_local(&self) -> bool {
+        self.authn == BackendKind::Internal && self.rights == Rights::Local
+    }
+}
+
+/// Who makes a request to the HTTP API.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Caller {
+    pub principal: Arc<Principal>,
+    pub peer: IpAddr,
+    /// From all backends, as they were when the request began.
+    pub tags: Vec<String>,
+    /// For [`Rights::Remote`]: the virtual hosts that the backend has allowed for this request.
+    pub allowed_vhosts: BTreeSet<String>,
+}
+
+impl Caller {
+    pub fn has_tag(&self, tag: &str) -> bool {
+        self.tags.iter().any(|own| own == tag)
+    }
+
+    /// Whether the caller is this user, and not only a namesake.
+    pub fn is(&self, realm: BackendKind, name: &str) -> bool {
+        self.principal.realm() == realm && self.principal.name.as_str() == name
+    }
+}
+
+/// Who has set a shovel or an upstream, as the metadata and exported definitions keep it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(untagged)]
+pub enum Setter {
+    Local(UserName),
+    /// It has no password, and no expiry: a bridge outlives the token with which it was set.
+    External(Box<Principal>),
+}
+
+impl Setter {
+    pub fn of(principal: &Principal) -> Self {
+        if principal.is_only_local() {
+            return Self::Local(principal.name.clone());
+        }
+        let mut kept = Principal { expires_ms: None, ..principal.clone() };
+        if let Rights::Remote(remote) = &mut kept.rights {
+            remote.password = None;
+        }
+        Self::External(Box::new(kept))
+    }
+
+    /// The principal as which the bridge acts.
+    pub fn principal(&self) -> Principal {
+        match self {
+            Self::Local(name) => Principal::local(name.clone()),
+            Self::External(principal) => Principal::clone(principal),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::auth::{Password, Remote};
+
+    #[test]
+    fn a_stored_setter_has_its_realm_and_no_password() {
+        let (backend, local) = (BackendKind::Ldap, Principal::local("ann".into()));
+        let with = |password, expires_ms| {
+            let remote =
+                Remote { backend, subject: "cn=ann".into(), password, allows_resources: false, allows_topics: true };
+            Principal { authn: backend, rights: Rights::Remote(remote), expires_ms, ..local.clone() }
+        };
+        let stored = |principal| serde_json::to_string(&Setter::of(&principal)).expect("JSON");
+        let read = serde_json::from_str::<Setter>(&stored(with(Some(Password(b"hush".into())), Some(1))));
+        assert_eq!(read.expect("it was written").principal(), with(None, None));
+        assert_eq!(stored(local), r#""ann""#);
+    }
+}

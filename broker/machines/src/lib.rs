@@ -1,0 +1,18 @@
+//! The state machines that Raft groups replicate, and the part of a session that talks to them.
+//!
+//! Nothing here uses an actor, an async runtime, a socket, a store or a clock.
+//!
+//! The quick build has no link-time optimization, so small functions that other crates call for each message are `#[inline]`.
+
+pub mod auth;
+pub mod backup;
+#[cfg(test)]
+#[path = "../../model/src/exchange/tests/cases.rs"]
+mod cases;
+pub mod metadata;
+pub mod mqtt_settings;
+pub mod queue;
+pub mod queue_settings;
+
+#[cfg(test)]
+use warren_model::types::{ShortStr, Table, Value};

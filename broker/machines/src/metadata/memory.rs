@@ -1,0 +1,85 @@
+//! Estimates of the memory that queues, exchanges, bindings and policies take on every node, in bytes, without
+//! messages.
+//!
+//! Sessions compare the sums with a limit before they propose a declaration. The state machine never refuses anything
+//! because of them, so builds with different estimates can be in one cluster.
+
+use warren_model::exchange::Kind;
+use warren_model::types::Table;
+
+use super::edit::predeclared;
+use super::view::VhostContents;
+use super::{Catalog, Exchange, Queue};
+
+/// The memory of one queue, including its actor, Raft state and statistics.
+const QUEUE_BYTES: usize = 16 << 10;
+/// The memory of one exchange, including its actor.
+const EXCHANGE_BYTES: usize = 3 << 10;
+/// The memory of one binding, including its entries in two indexes and in a matcher.
+const BINDING_BYTES: usize = 1 << 10;
+/// The memory of one policy: its text at the limits of `bounds.rs`, and its pattern, compiled several times.
+const POLICY_BYTES: usize = 64 << 10;
+/// How many times the size of arguments is counted. Copies of them are in index keys, in matchers, in the log's cache
+/// and in snapshots that are being written.
+const COPIES: usize = 8;
+/// The memory of one decoded argument value in a matcher.
+const VALUE_BYTES: usize = 80;
+/// The memory of one word of a topic pattern, which is a node of the topic trie.
+const WORD_BYTES: usize = 1_280;
+/// This many leading words of a topic pattern are not counted, because most patterns share them with other patterns.
+const SHARED_WORDS: usize = 3;
+
+pub(super) fn of_queue(queue: &Queue) -> usize {
+    QUEUE_BYTES + COPIES * queue.arguments.encoded_len()
+}
+
+pub(super) fn of_exchange(exchange: &Exchange) -> usize {
+    if predeclared(&exchange.name).is_some() {
+        return 0;
+    }
+    let hidden_queue = exchange.own_group().map_or(0, |_| QUEUE_BYTES);
+    EXCHANGE_BYTES + hidden_queue + COPIES * exchange.arguments.encoded_len()
+}
+
+pub(super) fn of_binding(source: &Exchange, routing_key: &str, arguments: &Table) -> usize {
+    let words = match source.kind {
+        // A delayed exchange may route by topic.
+        Kind::Topic | Kind::Delayed => routing_key.split('.').skip(SHARED_WORDS).count(),
+        _ => 0,
+    };
+    let encoded = routing_key.len() + arguments.to_bytes().len();
+    BINDING_BYTES + words * WORD_BYTES + COPIES * encoded + VALUE_BYTES * arguments.count_values()
+}
+
+fn of_vhost(space: &VhostContents) -> usize {
+    space.memory + space.policies.len() * POLICY_BYTES
+}
+
+/// The estimated memory use of queues, exchanges, bindings and policies, in bytes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct TopologyMemory {
+    /// The memory use of the requested virtual host.
+    pub vhost: usize,
+    /// The memory use of all virtual hosts together.
+    pub total: usize,
+    /// The number of virtual hosts.
+    pub vhosts: usize,
+}
+
+impl TopologyMemory {
+    /// Whether the virtual host may add to its objects. One that uses less than an equal share of `max` always may.
+    pub fn has_room(&self, max: usize) -> bool {
+        self.total < max || self.vhost < max / self.vhosts.max(1)
+    }
+}
+
+impl Catalog {
+    /// The estimated memory use in `vhost` and in total. Predeclared exchanges do not count.
+    pub fn topology_memory(&self, vhost: &str) -> TopologyMemory {
+        TopologyMemory {
+            vhost: self.vhosts.get(vhost).map_or(0, of_vhost),
+            total: self.vhosts.values().map(of_vhost).sum(),
+            vhosts: self.vhosts.len(),
+        }
+    }
+}

@@ -1,0 +1,665 @@
+//! The objects of the metadata: plain data, shared by reference and never changed in place.
+//!
+//! Those that derive `Serialize` are stored as they are: see `codec.rs`.
+
+use std::collections::BTreeSet;
+use std::{fmt, sync::Arc};
+
+use crate::auth::PasswordHash;
+use crate::queue_settings::Duty;
+use arc_swap::ArcSwap;
+use serde::{Deserialize, Serialize};
+use warren_model::exchange::{self, Matcher, Target};
+use warren_model::name::{ExchangeName, QueueName, RoutingKey, UserName, VhostName};
+use warren_model::types::table::PackedTable;
+use warren_proto::record::{Origin, SessionId};
+use warren_proto::{GroupId, NodeId};
+
+use super::arguments::{Arguments, DeadLetterStrategy, Kind, LeaderLocator, Overflow};
+use super::change::{Bind, DeclareExchange};
+use super::limits::Limits;
+use super::migration::Migration;
+use super::policy::EffectivePolicies;
+use super::refusal::Refusal;
+
+/// The size limit for a recent-history exchange's messages. Every newly bound destination gets a copy of them.
+const HISTORY_BYTES_MAX: u64 = 64 << 20;
+
+/// One incarnation of one node. A node's incarnation numbers increase and are never reused.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub struct NodeIncarnation {
+    pub node: NodeId,
+    pub incarnation: u64,
+}
+
+impl NodeIncarnation {
+    /// The owner of the incarnation's MQTT inboxes. No connection has this number, so they are locked for all.
+    pub fn inbox_owner(self) -> SessionId {
+        SessionId { node: self.node, incarnation: self.incarnation, id: 0 }
+    }
+}
+
+/// Where a queue's state lives.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Placement {
+    /// The queue is replicated by its own Raft group.
+    Replicated {
+        /// The nodes that the queue is placed on; not empty. During a move, both the old and the target nodes.
+        replicas: Vec<NodeId>,
+        /// The replica that should lead when it can, 0 for any.
+        leader: NodeId,
+        /// The target replicas of a move in progress. If it is empty, the target is `replicas`.
+        wanted: Vec<NodeId>,
+        /// The id of the command that last changed the target replicas; 0: unchanged since the declaration.
+        placement_epoch: u64,
+        /// The group's initial replicas, if `placement_epoch` is not 0.
+        founders: Vec<NodeId>,
+        /// The epoch of the latest forced recovery, whose survivors became the `founders`; 0: there was none.
+        recovery_epoch: u64,
+        #[serde(default)]
+        wish: Wish,
+    },
+    /// The queue lives in the memory of one node, and ends with that node's incarnation.
+    Transient { home: NodeIncarnation },
+}
+
+impl Placement {
+    /// The placement of a new replicated queue.
+    pub fn on(replicas: Vec<NodeId>, leader: NodeId) -> Self {
+        Self::Replicated {
+            replicas,
+            leader,
+            wanted: Vec::new(),
+            placement_epoch: 0,
+            founders: Vec::new(),
+            recovery_epoch: 0,
+            wish: Wish::default(),
+        }
+    }
+}
+
+/// What operators have asked for one queue's placement. The [reconciler](super::reconciler) keeps to it.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Wish {
+    /// The number of replicas; `None`: that of the queue's declaration, or of the configuration.
+    pub size: Option<u32>,
+    /// The nodes that are to have no replica.
+    pub excluded: Vec<NodeId>,
+    /// Whether the replicas and the leader stay where they are when a new node gets its share.
+    pub is_pinned: bool,
+}
+
+/// What a queue is used for. All but the first are hidden queues, which cannot be looked up by name or used by clients.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Purpose {
+    #[default]
+    Clients,
+    /// Holds the messages that the delayed exchange of the same name has not routed yet.
+    Delays,
+    /// Holds the latest messages of the recent-history exchange of the same name.
+    History,
+    /// Holds the MQTT sessions and the retained messages of its vhost.
+    Store,
+    /// Was deleted, and holds its dead letters until their targets have them. Another queue may have its name.
+    Ended,
+}
+
+/// A queue as declared. Its messages and consumers are kept by the queue's state machine.
+#[derive(Clone, Debug)]
+pub struct Queue {
+    /// Identifies the queue, even a transient one. Never reused: a redeclared queue gets a new id.
+    pub group: GroupId,
+    pub vhost: VhostName,
+    pub name: QueueName,
+    pub kind: Kind,
+    /// Whether the queue is durable. Always false for an exclusive queue, whatever the client declared.
+    pub durable: bool,
+    /// The flag as the client sent it, which AMQP 1.0's management node reports.
+    pub declared_durable: bool,
+    pub auto_delete: bool,
+    /// For an exclusive queue, the only connection that may use it. The queue is deleted when that connection ends.
+    pub exclusive_owner: Option<SessionId>,
+    /// The declaration's arguments, as the client sent them.
+    pub arguments: PackedTable,
+    pub policies: EffectivePolicies,
+    /// The effective settings, merged from `arguments` and `policies`. The queue may not have applied them yet.
+    pub settings: Arguments,
+    /// The id of the command that last changed `settings`; 0: they follow from `arguments` alone.
+    pub configured: u64,
+    /// Whether `settings` have ever had a dead-letter exchange.
+    pub may_have_dead_letters: bool,
+    pub placement: Placement,
+    pub purpose: Purpose,
+    /// Entries of the queue's log that its replicas must not apply, because they crash on them. Ascending.
+    pub skipped_entries: Vec<u64>,
+}
+
+impl Queue {
+    /// What operators call a vhost's MQTT store.
+    pub const STORE_NAME: &str = "amq.mqtt.store";
+
+    /// The hidden queue of an exchange.
+    ///
+    /// A delayed exchange's queue dead-letters due messages, at least once, through the exchange's own bindings. A
+    /// recent-history exchange's queue has a length limit and drops its oldest messages.
+    pub(super) fn of_exchange(exchange: &Exchange, placement: Placement) -> Self {
+        let (purpose, kind, settings) = match exchange.kind {
+            exchange::Kind::RecentHistory => (
+                Purpose::History,
+                Kind::Classic,
+                Arguments {
+                    len_max: Some(exchange::history_len(&exchange.arguments.unpack())),
+                    bytes_max: Some(HISTORY_BYTES_MAX),
+                    ..Arguments::default()
+                },
+            ),
+            _ => (
+                Purpose::Delays,
+                Kind::Quorum,
+                Arguments {
+                    dead_letter_exchange: Some(exchange.name.clone()),
+                    dead_letter_strategy: DeadLetterStrategy::AtLeastOnce,
+                    overflow: Overflow::RejectPublish,
+                    ..Arguments::default()
+                },
+            ),
+        };
+        Self::hidden(exchange.id, exchange.vhost.clone(), &exchange.name, (purpose, kind, settings), placement)
+    }
+
+    /// A vhost's MQTT store.
+    pub(super) fn store(group: GroupId, vhost: VhostName, placement: Placement) -> Self {
+        let settings = Arguments {
+            duty: Duty::Store,
+            dead_letter_strategy: DeadLetterStrategy::AtLeastOnce,
+            overflow: Overflow::RejectPublish,
+            ..Arguments::default()
+        };
+        Self::hidden(group, vhost, Self::STORE_NAME, (Purpose::Store, Kind::Classic, settings), placement)
+    }
+
+    fn hidden(
+        group: GroupId,
+        vhost: VhostName,
+        name: &str,
+        (purpose, kind, settings): (Purpose, Kind, Arguments),
+        placement: Placement,
+    ) -> Self {
+        Self {
+            group,
+            vhost,
+            name: name.into(),
+            kind,
+            durable: true,
+            declared_durable: true,
+            auto_delete: false,
+            exclusive_owner: None,
+            arguments: PackedTable::default(),
+            policies: EffectivePolicies::default(),
+            configured: 0,
+            may_have_dead_letters: settings.dead_letter_exchange.is_some(),
+            settings,
+            placement,
+            purpose,
+            skipped_entries: Vec::new(),
+        }
+    }
+
+    /// Whether this is the hidden queue of a delayed exchange.
+    #[inline]
+    pub fn is_delay(&self) -> bool {
+        self.purpose == Purpose::Delays
+    }
+
+    /// Whether this is the hidden queue of a recent-history exchange.
+    #[inline]
+    pub fn is_history(&self) -> bool {
+        self.purpose == Purpose::History
+    }
+
+    /// Whether this is a node's inbox for clean MQTT sessions.
+    pub fn is_inbox(&self) -> bool {
+        self.settings.duty == Duty::Inbox
+    }
+
+    /// Whether the queue was deleted, and only hands its dead letters on.
+    #[inline]
+    pub fn is_ended(&self) -> bool {
+        self.purpose == Purpose::Ended
+    }
+
+    /// Whether this is the hidden queue of an exchange, an MQTT store, or an ended queue.
+    #[inline]
+    pub fn is_hidden(&self) -> bool {
+        self.purpose != Purpose::Clients
+    }
+
+    /// Whether the queue counts as local for a client that is connected to `node`.
+    pub fn is_local(&self, node: NodeId) -> bool {
+        match &self.placement {
+            Placement::Transient { home } => home.node == node,
+            Placement::Replicated { leader, replicas, .. } => {
+                *leader == node || (*leader == 0 && replicas.contains(&node))
+            }
+        }
+    }
+
+    /// The target replicas; empty for a transient queue.
+    pub fn wanted(&self) -> &[NodeId] {
+        match &self.placement {
+            Placement::Replicated { wanted, .. } if !wanted.is_empty() => wanted,
+            Placement::Replicated { replicas, .. } => replicas,
+            Placement::Transient { .. } => &[],
+        }
+    }
+
+    pub fn wish(&self) -> &Wish {
+        static NONE: Wish = Wish { size: None, excluded: Vec::new(), is_pinned: false };
+        match &self.placement {
+            Placement::Replicated { wish, .. } => wish,
+            Placement::Transient { .. } => &NONE,
+        }
+    }
+
+    /// Whether an operator has chosen the queue's nodes, or the queue asks for a leader on its client's node.
+    pub fn is_pinned(&self) -> bool {
+        self.wish().is_pinned || self.settings.leader_locator == Some(LeaderLocator::ClientLocal)
+    }
+
+    /// The id of the command that last changed the target replicas; 0: unchanged since the declaration.
+    pub fn placement_epoch(&self) -> u64 {
+        match &self.placement {
+            Placement::Replicated { placement_epoch, .. } => *placement_epoch,
+            Placement::Transient { .. } => 0,
+        }
+    }
+
+    /// Whether `count` of the queue's replicas are sure to be a quorum. The replicas are known to be the voters only in the
+    /// first placement: added replicas are listed at once, while they may still be learners.
+    pub fn is_sure_quorum(&self, count: usize) -> bool {
+        self.placement_epoch() == 0 && 2 * count > self.replicas().len()
+    }
+
+    /// The placement epoch of the move in progress, if any.
+    pub fn moves(&self) -> Option<u64> {
+        match &self.placement {
+            Placement::Replicated { wanted, placement_epoch, .. } if !wanted.is_empty() => Some(*placement_epoch),
+            Placement::Replicated { .. } | Placement::Transient { .. } => None,
+        }
+    }
+
+    /// The group's initial replicas; empty for a transient queue.
+    pub fn founders(&self) -> &[NodeId] {
+        match &self.placement {
+            Placement::Replicated { replicas, placement_epoch: 0, .. } => replicas,
+            Placement::Replicated { founders, .. } => founders,
+            Placement::Transient { .. } => &[],
+        }
+    }
+
+    /// The epoch of the latest forced recovery; 0: there was none.
+    pub fn recovery_epoch(&self) -> u64 {
+        match &self.placement {
+            Placement::Replicated { recovery_epoch, .. } => *recovery_epoch,
+            Placement::Transient { .. } => 0,
+        }
+    }
+
+    /// The number under which other queues deduplicate what comes from this one. It changes with a forced recovery,
+    /// because the queue may have lost part of its log and then reuses the numbers of messages and dead letters.
+    pub fn source_number(&self, recovery_epoch: u64) -> u64 {
+        let number =
+            (self.group ^ recovery_epoch.rotate_left(32)) & !(Origin::FORWARDED | Origin::STORE | Origin::RETRIED);
+        if self.purpose == Purpose::Store { number | Origin::STORE } else { number }
+    }
+
+    /// Whether all replicas, and so all of the queue's messages, were lost permanently.
+    pub fn is_lost(&self) -> bool {
+        self.recovery_epoch() > 0 && self.founders().is_empty()
+    }
+
+    /// The replica that should lead when it can, 0 for any.
+    pub fn preferred_leader(&self) -> NodeId {
+        match &self.placement {
+            Placement::Replicated { leader, .. } => *leader,
+            Placement::Transient { .. } => 0,
+        }
+    }
+
+    /// The nodes that may hold a replica; empty for a transient queue.
+    pub fn replicas(&self) -> &[NodeId] {
+        match &self.placement {
+            Placement::Replicated { replicas, .. } => replicas,
+            Placement::Transient { .. } => &[],
+        }
+    }
+
+    /// The nodes of its replicas, or the one that hosts a transient queue.
+    pub fn nodes(&self) -> &[NodeId] {
+        match &self.placement {
+            Placement::Replicated { replicas, .. } => replicas,
+            Placement::Transient { home } => std::slice::from_ref(&home.node),
+        }
+    }
+
+    /// The incarnation that hosts a transient queue.
+    pub fn home(&self) -> Option<NodeIncarnation> {
+        match self.placement {
+            Placement::Replicated { .. } => None,
+            Placement::Transient { home } => Some(home),
+        }
+    }
+
+    #[inline]
+    pub fn is_transient(&self) -> bool {
+        self.home().is_some()
+    }
+
+    /// Checks that `session` may use the queue. An exclusive queue refuses all sessions but its owner (405).
+    pub fn check_access(&self, session: SessionId) -> Result<(), Refusal> {
+        match self.exclusive_owner {
+            Some(owner) if owner != session => Err(Refusal::Locked(self.resource())),
+            _ => Ok(()),
+        }
+    }
+
+    pub fn resource(&self) -> Resource {
+        Resource::queue(&self.vhost, &self.name)
+    }
+}
+
+/// An exchange as declared, with the routes that this node's exchange actor has published for it.
+#[derive(Clone)]
+pub struct Exchange {
+    /// The exchange's unique id. Never reused: a redeclared exchange gets a new one.
+    pub id: u64,
+    pub vhost: VhostName,
+    pub name: ExchangeName,
+    pub kind: exchange::Kind,
+    pub durable: bool,
+    pub auto_delete: bool,
+    /// Whether the exchange accepts messages only from other exchanges, not from clients.
+    pub internal: bool,
+    pub arguments: PackedTable,
+    pub policies: EffectivePolicies,
+    /// The alternate exchange for unroutable messages, set by an argument or a policy.
+    pub alternate: Option<ExchangeName>,
+    /// The matcher for the current bindings. Updated copies of this exchange share it.
+    routes: Arc<ArcSwap<Matcher>>,
+}
+
+impl Exchange {
+    pub(super) fn new(id: u64, kind: exchange::Kind, declare: DeclareExchange) -> Self {
+        let DeclareExchange { vhost, name, durable, auto_delete, internal, arguments, .. } = declare;
+        let alternate = super::arguments::alternate_exchange(&arguments);
+        let routes = Arc::new(ArcSwap::from_pointee(Matcher::new(kind, &arguments)));
+        let (arguments, policies) = (PackedTable::from(&arguments), EffectivePolicies::default());
+        Self { id, vhost, name, kind, durable, auto_delete, internal, arguments, policies, alternate, routes }
+    }
+
+    /// A copy of the exchange with its policies replaced by `policies`.
+    pub(super) fn with_policies(&self, policies: EffectivePolicies) -> Self {
+        let own = super::arguments::alternate_exchange(&self.arguments.unpack());
+        Self { alternate: own.or_else(|| policies.alternate_exchange()), policies, ..self.clone() }
+    }
+
+    /// The type that routes its messages: see [`exchange::Kind::matching`].
+    pub fn matching(&self) -> exchange::Kind {
+        if self.kind == exchange::Kind::Delayed { self.kind.matching(&self.arguments.unpack()) } else { self.kind }
+    }
+
+    /// The current routes. They may become stale while the caller holds them, but stay consistent.
+    #[inline]
+    pub fn routes(&self) -> Arc<Matcher> {
+        self.routes.load_full()
+    }
+
+    pub(super) fn with_routes<T>(&self, read: impl FnOnce(&Matcher) -> T) -> T {
+        read(&self.routes.load())
+    }
+
+    /// Replaces the routes. Only the owner of the exchange's bindings on this node may call it.
+    pub fn publish_routes(&self, matcher: Arc<Matcher>) {
+        self.routes.store(matcher);
+    }
+
+    /// The group of the exchange's hidden queue, if its type has one.
+    pub fn own_group(&self) -> Option<GroupId> {
+        self.kind.keeps_messages().then_some(self.id)
+    }
+
+    /// The group of a delayed exchange's hidden queue.
+    pub fn delay_group(&self) -> Option<GroupId> {
+        self.own_group().filter(|_| self.kind == exchange::Kind::Delayed)
+    }
+
+    /// The group of a recent-history exchange's hidden queue.
+    #[inline]
+    pub fn history_group(&self) -> Option<GroupId> {
+        self.own_group().filter(|_| self.kind == exchange::Kind::RecentHistory)
+    }
+
+    /// Whether messages with the same routing key may go to different targets.
+    #[inline]
+    pub fn uses_more_than_the_key(&self) -> bool {
+        self.kind.keeps_messages() || self.with_routes(Matcher::uses_more_than_the_key)
+    }
+
+    pub fn resource(&self) -> Resource {
+        Resource::exchange(&self.vhost, &self.name)
+    }
+}
+
+impl fmt::Debug for Exchange {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Exchange")
+            .field("id", &self.id)
+            .field("name", &self.resource().to_string())
+            .field("kind", &self.kind)
+            .finish_non_exhaustive()
+    }
+}
+
+/// The receiving end of a binding, by name.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub enum Destination {
+    Queue(QueueName),
+    Exchange(ExchangeName),
+}
+
+impl Destination {
+    pub fn name(&self) -> &str {
+        match self {
+            Self::Queue(name) => name,
+            Self::Exchange(name) => name,
+        }
+    }
+
+    /// `queue` or `exchange`, as listings spell it.
+    pub fn kind(&self) -> &'static str {
+        match self {
+            Self::Queue(_) => "queue",
+            Self::Exchange(_) => "exchange",
+        }
+    }
+}
+
+/// A binding. It is identified by its source, destination, routing key and arguments.
+#[derive(Clone, Debug)]
+pub struct Binding {
+    pub vhost: VhostName,
+    pub source: ExchangeName,
+    pub destination: Destination,
+    /// The destination in the form that routing uses: a queue's group id or an exchange's name.
+    pub target: Target,
+    pub routing_key: RoutingKey,
+    pub arguments: PackedTable,
+    /// For a consistent hash exchange: later bindings have greater numbers. Otherwise 0.
+    pub number: u64,
+    /// The binding's estimated memory use in bytes: see `memory.rs`.
+    pub(super) memory: usize,
+}
+
+impl Binding {
+    /// As in RabbitMQ, a modulus hash exchange orders its targets by name, exchanges first, and a consistent hash exchange
+    /// by the time of their bindings.
+    pub fn rank(&self, kind: exchange::Kind) -> exchange::Rank {
+        match kind == exchange::Kind::ModulusHash {
+            true => {
+                exchange::Rank(matches!(self.target, Target::Queue(_)).into(), Some(self.destination.name().into()))
+            }
+            false => exchange::Rank(self.number, None),
+        }
+    }
+
+    /// What a change needs to create or to delete this binding.
+    pub fn to_bind(&self) -> Bind {
+        let Self { vhost, source, destination, routing_key, arguments, .. } = self.clone();
+        Bind { vhost, source, destination, routing_key, arguments: arguments.unpack(), session: SessionId::SYSTEM }
+    }
+}
+
+/// A vhost's own attributes. The view lists its contents.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Vhost {
+    pub name: VhostName,
+    pub description: String,
+    pub tags: Vec<String>,
+    /// The type of durable, non-exclusive queues that are declared without one; empty: classic.
+    pub default_queue_type: String,
+    /// Whether the vhost is protected from deletion.
+    pub is_protected: bool,
+    pub limits: Limits,
+    /// Set if the vhost moves in from another broker, or has done so.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub migration: Option<Box<Migration>>,
+}
+
+/// A user account.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct User {
+    pub name: UserName,
+    /// The user's password hash; `None` disables password login.
+    #[serde(with = "super::codec::password")]
+    pub password: Option<PasswordHash>,
+    /// The user's tags, such as `administrator`, `monitoring` or `impersonator`. They grant rights beyond the per-vhost
+    /// permissions.
+    pub tags: Vec<String>,
+    pub limits: Limits,
+    /// The id of the change that set the password. Console tokens are bound to it, so an old token stays invalid even
+    /// if an import brings its password hash back.
+    #[serde(default)]
+    pub password_epoch: u64,
+    #[serde(default)]
+    pub revoked_tokens: RevokedTokens,
+}
+
+/// The highest ids of revoked console tokens. Once the set is full, all lower ids count as revoked.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RevokedTokens(pub(super) BTreeSet<u64>);
+
+impl RevokedTokens {
+    const LEN_MAX: usize = 256;
+
+    /// Every token with an id below this one is revoked.
+    pub fn floor(&self) -> u64 {
+        self.0.first().copied().filter(|_| self.0.len() >= Self::LEN_MAX).unwrap_or(0)
+    }
+
+    pub fn contains(&self, token: u64) -> bool {
+        token < self.floor() || self.0.contains(&token)
+    }
+
+    pub(super) fn insert(&mut self, token: u64) {
+        self.0.insert(token);
+        if self.0.len() > Self::LEN_MAX {
+            self.0.pop_first();
+        }
+    }
+}
+
+impl User {
+    /// The hash to compare `password` with. `None` if the user has no password or `password` is empty.
+    pub fn hash_for(&self, password: &[u8]) -> Option<&PasswordHash> {
+        self.password.as_ref().filter(|_| !password.is_empty())
+    }
+
+    /// Whether `password` is this user's. Some hash algorithms are slow: see the runtime's `Passwords`.
+    pub fn verify_password(&self, password: &[u8]) -> bool {
+        self.hash_for(password).is_some_and(|hash| hash.verify(password))
+    }
+
+    pub fn has_tag(&self, tag: &str) -> bool {
+        self.tags.iter().any(|own| own == tag)
+    }
+}
+
+/// A node of the cluster.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Node {
+    /// The node's latest incarnation.
+    #[serde(rename = "run")]
+    pub process: NodeIncarnation,
+    /// Whether the node's latest incarnation is considered alive.
+    pub live: bool,
+    /// The id of the command since which this incarnation knows the cluster to have been up continuously. A transient
+    /// exchange is deleted once its id is below the `since` of every live node.
+    pub since: u64,
+    pub name: String,
+    pub address: String,
+    /// The nodes of one zone may fail together. Empty: the node has named none, and is taken to fail alone.
+    #[serde(default)]
+    pub zone: String,
+    /// Whether the node has yet to get its share of the replicas and leaders: it has joined an existing cluster, or its
+    /// replicas were replaced.
+    #[serde(default)]
+    pub awaits_share: bool,
+    /// Whether leaders and clients should move to other nodes.
+    pub draining: bool,
+    /// The id of the node's data directory, which is the first incarnation that used it; 0: unknown.
+    #[serde(rename = "directory")]
+    pub data_dir_id: u64,
+    /// Groups with ids below this one predate the node's data directory. If the node has no data for such a group, it
+    /// may have lost that group's log. 0 for a founder's first directory.
+    pub first_group: GroupId,
+    /// The id of the command that added the node; 0 for a founder of the cluster.
+    pub joined: u64,
+    /// The highest entry version that the node supports.
+    pub version: u16,
+    /// This incarnation's sessions with numbers below this one have ended.
+    pub sessions_from: u64,
+}
+
+/// A node that was removed for good.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Forgotten {
+    pub name: String,
+    /// The node's data directories with ids up to this one are banned. The node may rejoin with a newer directory.
+    pub until: u64,
+    /// The id of the command that removed the node.
+    pub at: u64,
+}
+
+/// How replies and errors name a queue or an exchange: `queue 'q' in vhost '/'`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Resource {
+    kind: &'static str,
+    vhost: VhostName,
+    name: Arc<str>,
+}
+
+impl Resource {
+    pub fn queue(vhost: &str, name: &str) -> Self {
+        Self { kind: "queue", vhost: vhost.into(), name: name.into() }
+    }
+
+    pub fn exchange(vhost: &str, name: &str) -> Self {
+        Self { kind: "exchange", vhost: vhost.into(), name: name.into() }
+    }
+}
+
+impl fmt::Display for Resource {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} '{}' in vhost '{}'", self.kind, self.name, self.vhost)
+    }
+}

@@ -1,0 +1,110 @@
+//! The outcome `modified` of AMQP 1.0: a consumer returns or discards a message, and may annotate or delay it.
+//!
+//! A message in the log cannot change. So the machine keeps the annotations in memory, and the leader writes them into
+//! each delivery and into the dead letter.
+
+use std::sync::Arc;
+
+use bytes::{Bytes, BytesMut};
+use prost::Message as _;
+use warren_model::amqp10::Value;
+use warren_model::amqp10::message::merge_annotations;
+use warren_proto::queue::{Annotations, Modify};
+use warren_proto::record::{Outcome, Publish, Stored};
+
+use super::QueueMachine;
+use super::details::TREE_ENTRY;
+use super::messages::Settlement;
+
+/// The memory for the annotations of all messages of a queue. Beyond it, messages are settled without new annotations.
+const QUEUE_BYTES_MAX: usize = 16 << 20;
+/// The longest delay: ten years, like the longest TTL.
+const DELAY_MS_MAX: u64 = 315_360_000_000;
+
+/// The annotations that consumers of this queue have added to a message: an encoded AMQP 1.0 map.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Modified(pub(super) Arc<[u8]>);
+
+impl serde::Serialize for Modified {
+    fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_bytes(&self.0)
+    }
+}
+
+impl<'de> serde::Deserialize<'de> for Modified {
+    fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        <&[u8]>::deserialize(deserializer).map(|annotations| Self(annotations.into()))
+    }
+}
+
+impl Modified {
+    /// The size limit for the annotations that consumers add to one message.
+    pub const BYTES_MAX: usize = 16 << 10;
+    /// The limit for their number. One small command makes every replica merge them for thousands of messages.
+    pub const ENTRIES_MAX: usize = 32;
+
+    /// Whether an encoded map is within both limits.
+    pub fn fits(map: &[u8]) -> bool {
+        map.len() <= Self::BYTES_MAX
+            && !matches!(Value::of(map), Value::Map(items) if items.len() > 2 * Self::ENTRIES_MAX)
+    }
+
+    /// Merges these annotations into those that the message has brought from earlier queues.
+    pub fn add_to(&self, annotations: &mut Annotations) {
+        annotations.modified = merged(&annotations.modified, &self.0).into();
+    }
+
+    /// A copy of a publish payload with these annotations; `None` if it is malformed.
+    #[cold]
+    pub(super) fn annotate(&self, payload: &Bytes) -> Option<Bytes> {
+        let stored = Stored::decode(payload).ok()?;
+        let mut annotations = Annotations::decode(stored.annotations).ok()?;
+        self.add_to(&mut annotations);
+        let body = [payload.slice_ref(stored.body)];
+        let message = Publish { annotations: &annotations.encode_to_vec(), ..stored.with_body(&body) };
+        let mut out = BytesMut::with_capacity(message.payload_len());
+        message.encode(&mut out);
+        Some(out.freeze())
+    }
+
+    /// Approximate memory use in bytes. The same on every platform, because a limit depends on it.
+    pub(super) fn memory(&self) -> usize {
+        self.0.len() + 2 * TREE_ENTRY
+    }
+}
+
+/// Merges two encoded maps. If the result is too large, only `new` is kept.
+fn merged(old: &[u8], new: &[u8]) -> Vec<u8> {
+    let both = (!old.is_empty()).then(|| merge_annotations(old, new));
+    both.filter(|both| Modified::fits(both)).unwrap_or_else(|| new.to_vec())
+}
+
+impl QueueMachine {
+    /// The publish payload of the message with this number, with what consumers have added to it.
+    pub fn annotated(&self, number: u64, payload: Bytes) -> Bytes {
+        let modified = self.attribute_index.modified(number);
+        modified.and_then(|modified| modified.annotate(&payload)).unwrap_or(payload)
+    }
+
+    /// Annotates and settles those of the messages that this session holds.
+    pub(super) fn modify(&mut self, slot: u32, modify: &Modify) {
+        let settlement = Settlement {
+            outcome: Outcome::modified(modify.is_failed, modify.is_undeliverable),
+            until_ms: modify.delivery_time_ms.min(self.now_ms.saturating_add(DELAY_MS_MAX)),
+        };
+        // Repeated keys are removed once, not for each message.
+        let new = &merge_annotations(&[], &modify.annotations);
+        for &seq in &modify.messages {
+            if self.unacked.get(seq).is_none_or(|unacked| unacked.session != slot) {
+                continue;
+            }
+            let used = self.attribute_index.modified_bytes() + self.dead_letters.modified_bytes();
+            if !new.is_empty() && used + new.len() <= QUEUE_BYTES_MAX {
+                let old = self.attribute_index.modified(seq).map_or(&[][..], |old| &old.0);
+                let modified = Modified(merged(old, new).into());
+                self.attribute_index.set_modified(seq, modified);
+            }
+            self.settle_matching(seq, seq, |_| true, settlement);
+        }
+    }
+}

@@ -1,0 +1,475 @@
+//! Checks the machine's invariants, and contains the test suites of the machine.
+
+mod early;
+mod generate;
+mod model;
+mod modified;
+mod properties;
+mod store;
+mod stream;
+mod table;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use warren_proto::record::{BatchWriter, Outcome, Publish};
+
+use super::consumers::{Consumer, UNWRITTEN_MAX};
+use super::*;
+
+const EXPIRED_MAX: usize = Bounds::DEFAULT.expired_max;
+
+/// Encoded properties with this deduplication key, if any.
+fn keyed_properties(key: Option<u8>) -> Bytes {
+    let headers = key.map(|key| {
+        let mut headers = warren_model::types::Table::new();
+        headers.insert("x-deduplication-header", warren_model::types::Value::U8(key));
+        headers
+    });
+    let properties = warren_model::types::Properties { headers, ..warren_model::types::Properties::default() };
+    properties.to_bytes()
+}
+
+fn meta(index: u64) -> Meta {
+    Meta { index, term: 1, time_ms: 1_000 * index, version: version::LATEST }
+}
+
+#[test]
+fn a_snapshot_of_a_newer_build_reports_its_version() {
+    let mut machine = QueueMachine::new(Config::default());
+    let newer = Meta { version: version::NEXT, ..meta(1) };
+    machine.apply(&newer, &[], &mut Vec::new());
+    let mut chunks = machine.snapshot();
+    let restored = QueueMachine::restore(Config::default(), &chunks).expect("its own snapshot");
+    assert_eq!(restored.stamp().version, version::NEXT);
+    // A section that this build does not know.
+    chunks.push(Bytes::from_static(&[200]));
+    let error = QueueMachine::restore(Config::default(), &chunks).err();
+    assert!(matches!(error, Some(warren_proto::machine::RestoreError::Version(version::NEXT))));
+}
+
+/// Snapshots have no field names, so a field that is added to one of these types, or moved, changes their format.
+#[test]
+fn the_types_in_snapshots_keep_their_layout() {
+    /// The value that the bytes decode to, with the names of its fields. All bytes must be used.
+    fn read<T: serde::Serialize + serde::de::DeserializeOwned>(bytes: &[u8]) -> String {
+        let (value, rest) = postcard::take_from_bytes::<T>(bytes).expect("a whole value");
+        assert!(rest.is_empty());
+        serde_json::to_string(&value).expect("JSON").replace('"', "") + "\n"
+    }
+    let layouts = [
+        read::<Totals>(&[1; 26]),
+        read::<Losses>(&[1; 3]),
+        read::<Session>(&[1; 9]),
+        read::<Unacked>(&[1; 9]),
+        read::<Handover>(&[1; 12]),
+        read::<ReceivedOrigins>(&[1; 8]),
+        read::<DeadLetters>(&[1; 21]),
+        read::<Stream>(&[1; 23]),
+        read::<delayed::DelayedMessage>(&[1; 6]),
+        read::<attribute_index::Attributes>(&[1; 3]),
+    ];
+    assert_eq!(layouts.concat(), include_str!("tests/snapshot.layout"));
+}
+
+/// Checks the result of `QueueMachine::details` against a scan of all ready and unacked messages.
+fn check_details(machine: &QueueMachine, cached_from: u64) {
+    let details = machine.details(cached_from);
+    if machine.stream.is_some() {
+        return assert_eq!(details.cached, None);
+    }
+    // Nobody sees the details of a store, where a retained will has a later number than its entry suggests.
+    if machine.store.is_some() {
+        return;
+    }
+    let ready: Vec<LogRef> = machine.ready.messages().map(|(_, log_ref)| *log_ref).collect();
+    let unacked: Vec<LogRef> = machine.stored_unacked().map(|(_, unacked)| unacked.log_ref).collect();
+    let all = || ready.iter().chain(&unacked);
+    let first = all().min_by_key(|log_ref| (log_ref.index, log_ref.offset));
+    assert_eq!(details.head.as_ref(), first);
+    let is_cached = |log_ref: &&LogRef| log_ref.index >= cached_from;
+    let cached = Cached {
+        ready: ready.iter().filter(is_cached).count() as u64,
+        unacked: unacked.iter().filter(is_cached).count() as u64,
+        bytes: all().filter(is_cached).map(|log_ref| u64::from(log_ref.len)).sum(),
+    };
+    assert_eq!(details.cached, Some(cached));
+}
+
+/// Checks the invariants after a command, and compares all counters with a full recount.
+fn check(machine: &QueueMachine) {
+    let unacked = machine.unacked.iter().map(|(seq, unacked)| (seq, &unacked.log_ref));
+    let mut seqs = BTreeSet::new();
+    let mut entries: BTreeMap<u64, u32> = BTreeMap::new();
+    let delayed = machine.delayed.iter().map(|(seq, delayed)| (seq, &delayed.message.log_ref));
+    for (seq, log_ref) in machine.ready.messages().chain(unacked).chain(delayed) {
+        assert!(seqs.insert(seq), "message {seq} is in two states");
+        *entries.entry(log_ref.index).or_default() += 1;
+    }
+    // Orphans are in no entry.
+    entries.remove(&0);
+    for (_, dead_letter) in machine.dead_letters.from(0) {
+        *entries.entry(dead_letter.log_ref.index).or_default() += 1;
+    }
+    assert!(
+        machine.unacked.iter().all(|(seq, _)| machine.ready.was_delivered(seq)),
+        "an unacked message is in the dense part"
+    );
+    assert!(machine.delayed.iter().all(|(seq, _)| machine.ready.was_delivered(seq)));
+    let first_due = machine.delayed.iter().map(|(_, delayed)| delayed.until_ms).min();
+    assert_eq!(machine.delayed.first_due(), first_due);
+    assert!(first_due.is_none_or(|due_ms| due_ms > machine.now_ms), "the delay has passed");
+    check_details(machine, entries.keys().nth(entries.len() / 2).copied().unwrap_or(0));
+    assert_eq!(machine.live_entries.counts().collect::<BTreeMap<_, _>>(), entries, "messages by entry");
+    assert_eq!(machine.ready.len(), machine.ready.messages().count());
+    let bytes = |places: &mut dyn Iterator<Item = &LogRef>| places.map(|log_ref| u64::from(log_ref.len)).sum::<u64>();
+    assert_eq!(machine.ready.bytes(), bytes(&mut machine.ready.messages().map(|(_, log_ref)| log_ref)));
+    assert_eq!(machine.unacked_bytes, bytes(&mut machine.unacked.iter().map(|(_, unacked)| &unacked.log_ref)));
+    assert_eq!(machine.unacked.len(), machine.unacked.iter().count());
+    check_unacked(machine);
+    check_limits(machine, &seqs);
+    let totals = machine.totals;
+    let held = (seqs.len() + machine.dead_letters.len()) as u64;
+    let gone: u64 = totals.gone.iter().map(|(_, count)| count).sum();
+    assert_eq!(totals.published + totals.diverted, held + gone, "a message was lost or duplicated: {totals:?}");
+    let numbered = |level: &ready::Level| (level.next_seq() & !(0xFF << 56)) - 1;
+    let numbers: u64 = machine.ready.levels().map(|(_, level)| numbered(level)).sum();
+    // A store passes a publish with QoS 2 on without a number.
+    let has_all = numbers == totals.published || (machine.store.is_some() && numbers < totals.published);
+    assert!(has_all || numbers >= handover::LEASE_MAX.into(), "only a handover skips numbers");
+}
+
+/// Checks that nothing exceeds the limits, and that sizes, expiry times and keys are counted correctly.
+fn check_limits(machine: &QueueMachine, seqs: &BTreeSet<u64>) {
+    let attribute_index = &machine.attribute_index;
+    assert!(attribute_index.iter().all(|(seq, _)| seqs.contains(&seq)), "attributes without a message");
+    let ready = || attribute_index.iter().filter(|(seq, _)| machine.ready.contains(*seq));
+    assert_eq!(attribute_index.ready_size(), ready().map(|(_, attributes)| u64::from(attributes.size)).sum::<u64>());
+    let keys: Vec<u128> = attribute_index.iter().map(|(_, attributes)| attributes.key).filter(|key| *key > 0).collect();
+    assert_eq!(keys.len(), attribute_index.keys_len(), "two messages have the same key");
+    assert!(keys.iter().all(|key| attribute_index.has_key(*key)));
+    let due = ready().filter(|(_, attributes)| attributes.expires_ms > 0);
+    let first_due = due.map(|(seq, attributes)| (attributes.expires_ms, seq)).min();
+    assert_eq!(attribute_index.next_expiry(), first_due);
+    let has_handover = machine.handover.is_some();
+    assert!(has_handover || machine.has_expired_left() || first_due.is_none_or(|(due_ms, _)| due_ms > machine.now_ms));
+    if machine.config.settings.overflow == Overflow::DropHead && !has_handover {
+        assert!(machine.config.settings.len_max.is_none_or(|max| machine.ready.len() as u64 <= max));
+        assert!(machine.config.settings.bytes_max.is_none_or(|max| attribute_index.ready_size() <= max));
+    }
+    for (_, unacked) in machine.unacked.iter().filter(|(_, unacked)| unacked.delivered_ms > 0) {
+        let consumer = machine.consumers.get(unacked.consumer);
+        let timeout_ms = consumer.attach.timeout_ms + if consumer.is_link() { timeouts::GRACE_MS } else { 0 };
+        assert!(machine.next_timeout_ms > 0 && machine.next_timeout_ms <= unacked.delivered_ms + timeout_ms);
+    }
+    if machine.config.settings.single_active_consumer {
+        let served = machine.consumers().filter(|consumer| consumer.is_active).count();
+        assert!(served <= 1);
+        assert_eq!(machine.consumers.active().is_some(), machine.consumers.len() > 0);
+    }
+}
+
+/// Checks that sessions, consumers and unacked messages refer to each other consistently.
+fn check_unacked(machine: &QueueMachine) {
+    let mut by_session: BTreeMap<u32, u64> = BTreeMap::new();
+    let mut by_consumer: BTreeMap<u32, BTreeSet<u64>> = BTreeMap::new();
+    for (_, unacked) in machine.unacked.iter() {
+        *by_session.entry(unacked.session).or_default() += 1;
+        if unacked.consumer != Unacked::GET {
+            assert_eq!(machine.consumers.get(unacked.consumer).session, unacked.session);
+            let deliveries = by_consumer.entry(unacked.consumer).or_default();
+            assert!(deliveries.insert(unacked.delivery), "two messages have the same delivery id");
+        }
+    }
+    assert_eq!(machine.sessions.iter().count(), machine.session_slots.len());
+    for (id, slot) in &machine.session_slots {
+        let session = &machine.sessions[*slot];
+        assert_eq!(session.id, *id);
+        assert_eq!(session.unacked, by_session.get(slot).copied().unwrap_or(0));
+        for (number, consumer) in &session.consumers {
+            let consumer = machine.consumers.get(*consumer);
+            assert_eq!((consumer.session, consumer.attach.consumer), (*slot, *number));
+        }
+    }
+    let consumers = machine.consumers.in_order();
+    assert_eq!(consumers.len(), machine.sessions.iter().map(|(_, session)| session.consumers.len()).sum::<usize>());
+    assert_eq!(machine.consumers.len(), consumers.iter().filter(|(_, consumer)| !consumer.cancelled).count());
+    let rotation: Vec<u32> = machine.consumers.rotation().collect();
+    assert_eq!(rotation.len(), machine.consumers.rotation_len());
+    for (slot, consumer) in &consumers {
+        let unacked = by_consumer.get(slot);
+        assert_eq!(consumer.unsettled, unacked.map_or(0, BTreeSet::len) as u64);
+        assert!(unacked.and_then(BTreeSet::last).is_none_or(|last| *last <= consumer.last_id));
+        assert!(
+            !consumer.cancelled || consumer.unsettled > 0,
+            "a cancelled consumer without unsettled deliveries remains"
+        );
+        check_credit(consumer);
+        let positions = rotation.iter().filter(|other| *other == slot).count();
+        assert_eq!(
+            positions,
+            usize::from(consumer.has_credit()),
+            "a consumer is in the rotation if and only if it has credit"
+        );
+    }
+    let attached = || consumers.iter().filter(|(_, consumer)| !consumer.cancelled);
+    assert!(attached().all(|(_, consumer)| !consumer.attach.exclusive) || machine.consumers.len() == 1);
+    let priorities: Vec<i64> = rotation.iter().map(|slot| machine.consumers.get(*slot).attach.priority).collect();
+    assert!(priorities.is_sorted_by(|before, after| before >= after));
+    assert!(
+        machine.ready.is_empty() || rotation.is_empty() || machine.has_expired_left() || machine.handover.is_some(),
+        "a message is ready although a consumer has credit"
+    );
+}
+
+#[test]
+fn large_messages_wait_until_earlier_ones_are_written() {
+    let mut machine = QueueMachine::new(Config::default());
+    let session = SessionId { node: 1, incarnation: 1, id: 1 };
+    let mut effects = Vec::new();
+    let mut index = 0;
+    let mut apply = |machine: &mut QueueMachine, batch: BatchWriter| {
+        index += 1;
+        machine.apply(&meta(index), &batch.finish(), &mut effects);
+        let delivered = effects.iter().filter(|effect| matches!(effect, Effect::Deliver { .. })).count();
+        effects.clear();
+        delivered
+    };
+    let mut batch = BatchWriter::new(session, 1);
+    batch.push(&Command::Attach(queue::Attach { consumer: 1, prefetch: 1_000, ..Default::default() }));
+    let body = Bytes::from(vec![0; 1 << 20]);
+    let message = Publish {
+        persistent: true,
+        priority: None,
+        ttl_ms: None,
+        origin: None,
+        is_moved: false,
+        is_repeat: false,
+        format: warren_proto::record::Format::Amqp091,
+        annotations: &[],
+        bcc: b"",
+        exchange: b"",
+        routing_key: b"q",
+        properties: &[0, 0],
+        body: &[body],
+    };
+    for _ in 0..20 {
+        batch.publish(&message);
+    }
+    assert_eq!(apply(&mut machine, batch), 8);
+    let mut batch = BatchWriter::new(session, 22);
+    batch.push(&Command::Written(queue::Written { consumer: 1, written: 5 }));
+    assert_eq!(apply(&mut machine, batch), 5);
+}
+
+#[test]
+fn a_cancelled_consumer_with_an_unsettled_delivery_drops_its_arguments() {
+    let mut machine = QueueMachine::new(Config::default());
+    let session = SessionId { node: 1, incarnation: 1, id: 1 };
+    let mut batch = BatchWriter::new(session, 1);
+    batch.push(&Command::Attach(queue::Attach {
+        consumer: 1,
+        prefetch: 1,
+        arguments: vec![1; 1_000].into(),
+        ..Default::default()
+    }));
+    batch.publish(&Publish {
+        persistent: true,
+        priority: None,
+        ttl_ms: None,
+        origin: None,
+        is_moved: false,
+        is_repeat: false,
+        format: warren_proto::record::Format::Amqp091,
+        annotations: &[],
+        bcc: b"",
+        exchange: b"",
+        routing_key: b"q",
+        properties: &[0, 0],
+        body: &[],
+    });
+    machine.apply(&meta(1), &batch.finish(), &mut Vec::new());
+    let mut batch = BatchWriter::new(session, 3);
+    batch.push(&Command::Cancel(queue::Cancel { consumer: 1, ..Default::default() }));
+    machine.apply(&meta(2), &batch.finish(), &mut Vec::new());
+    let (_, consumer) = machine.consumers.in_order()[0];
+    assert!(consumer.cancelled && consumer.unsettled == 1);
+    assert!(consumer.attach.arguments.is_empty());
+}
+
+#[test]
+fn messages_that_expire_together_are_removed_in_steps() {
+    const COUNT: usize = 2 * EXPIRED_MAX + 5;
+    let session = SessionId { node: 1, incarnation: 1, id: 1 };
+    let config = Config {
+        settings: Arguments { dead_letter_exchange: Some("dead".into()), ..Arguments::default() },
+        ..Config::default()
+    };
+    let mut machine = QueueMachine::new(config.clone());
+    let mut effects = Vec::new();
+    let mut apply = |machine: &mut QueueMachine, index, time_ms, payload: &Bytes| {
+        machine.apply(&Meta { time_ms, ..meta(index) }, payload, &mut effects);
+        check(machine);
+        let is_delivery = |effect: &Effect| matches!(effect, Effect::Deliver { .. });
+        effects.drain(..).filter(is_delivery).count()
+    };
+    let message =
+        |ttl_ms| Publish { persistent: true, ttl_ms, routing_key: b"q", properties: &[0, 0], ..Publish::default() };
+    let mut batch = BatchWriter::new(session, 1);
+    for _ in 0..COUNT {
+        batch.publish(&message(Some(1_000)));
+    }
+    batch.publish(&message(None));
+    apply(&mut machine, 1, 1, &batch.finish());
+    assert_eq!(machine.next_deadline(), Some(1_001));
+
+    // Expired messages are removed over several entries, and a consumer gets no delivery until all of them are gone.
+    let mut attach = BatchWriter::new(session, COUNT as u64 + 2);
+    attach.push(&Command::Attach(queue::Attach { consumer: 1, ..Default::default() }));
+    let mut got = machine.clone();
+    let tick = warren_proto::record::system(&Command::Tick);
+    assert_eq!(apply(&mut machine, 2, 2_000, &attach.finish()), 0);
+    assert_eq!((machine.ready.len(), machine.next_deadline()), (EXPIRED_MAX + 6, Some(2_001)));
+    let restored = QueueMachine::restore(config, &machine.snapshot()).expect("its own snapshot");
+    assert_eq!(restored.next_deadline(), machine.next_deadline());
+    assert_eq!(apply(&mut machine, 3, 2_001, &tick), 0);
+    assert_eq!((machine.ready.len(), machine.next_deadline()), (6, Some(2_002)));
+    assert_eq!(apply(&mut machine, 4, 2_002, &tick), 1);
+    assert_eq!((machine.dead_letters.len(), machine.next_deadline()), (COUNT, None));
+
+    // A basic.get removes all expired messages at once, and gets its message in the same entry.
+    let mut get = BatchWriter::new(session, COUNT as u64 + 2);
+    get.push(&Command::Get(queue::Get::default()));
+    assert_eq!(apply(&mut got, 2, 2_000, &get.finish()), 1);
+    assert_eq!((got.dead_letters.len(), got.next_deadline()), (COUNT, None));
+}
+
+#[test]
+fn ticks_remove_an_expiry_backlog_in_steps_even_with_a_length_limit() {
+    const COUNT: usize = 3 * EXPIRED_MAX + 1;
+    let session = SessionId { node: 1, incarnation: 1, id: 1 };
+    let mut machine = QueueMachine::new(Config {
+        settings: Arguments { len_max: Some(COUNT as u64), ..Arguments::default() },
+        ..Config::default()
+    });
+    let publishes = |first: usize, count: usize| {
+        let mut batch = BatchWriter::new(session, first as u64);
+        for _ in 0..count {
+            batch.publish(&Publish { ttl_ms: Some(1_000), properties: &[0, 0], ..Publish::default() });
+        }
+        batch.finish()
+    };
+    machine.apply(&meta(1), &publishes(1, COUNT), &mut Vec::new());
+    assert!(!machine.has_expiry_backlog(1_999) && machine.has_expiry_backlog(2_000));
+    machine.apply(&meta(2), &warren_proto::record::system(&Command::Tick), &mut Vec::new());
+    check(&machine);
+    assert_eq!(machine.ready.len(), COUNT - EXPIRED_MAX);
+    assert!(!machine.has_expiry_backlog(2_000));
+    machine.apply(&meta(3), &publishes(COUNT + 1, 1), &mut Vec::new());
+    assert_eq!(machine.ready.len(), 1);
+}
+
+#[test]
+fn time_without_a_working_leader_does_not_count_towards_the_expiry() {
+    let config =
+        Config { settings: Arguments { expires_ms: Some(10_000), ..Arguments::default() }, ..Config::default() };
+    let ends = |entries: &[(u64, u64)]| {
+        let mut machine = QueueMachine::new(config.clone());
+        let mut effects = Vec::new();
+        for (index, &(term, time_ms)) in (1..).zip(entries) {
+            let meta = Meta { term, time_ms, ..meta(index) };
+            machine.apply(&meta, &warren_proto::record::system(&Command::Tick), &mut effects);
+            machine = QueueMachine::restore(config.clone(), &machine.snapshot()).expect("its own snapshot");
+        }
+        machine.ended
+    };
+    assert!(ends(&[(1, 1_000), (1, 6_000), (1, 11_000)]), "the leader has waited");
+    assert!(!ends(&[(1, 1_000), (1, 6_000), (2, 11_000)]), "a new leader has begun");
+    assert!(!ends(&[(1, 1_000), (1, 60_000)]), "the leader was frozen");
+    assert!(!ends(&[(1, 1_000), (1, 10_000), (1, 11_000)]), "the leader was frozen until just before the end");
+    assert!(ends(&[(1, 1_000), (1, 60_000), (1, 65_000), (1, 70_000)]), "the leader has waited after a freeze");
+}
+
+#[test]
+fn messages_of_lost_entries_are_removed_and_their_consumers_go_on() {
+    let session = SessionId { node: 1, incarnation: 1, id: 1 };
+    let apply = |machine: &mut QueueMachine, index: u64, payload: Bytes| {
+        let mut effects = Vec::new();
+        machine.apply(&meta(index), &payload, &mut effects);
+        check(machine);
+        effects
+    };
+    let attach = |seq: u64, consumer: u32| {
+        let mut batch = BatchWriter::new(session, seq);
+        batch.push(&Command::Attach(queue::Attach { consumer, prefetch: 1, ..Default::default() }));
+        batch.finish()
+    };
+    let entries = [1, 3].map(|first| NumberRange { first, len: 1 });
+    let lost = warren_proto::record::system(&Command::EntriesLost(entries.to_vec()));
+    // With a retry delay, the consumer's lost message becomes delayed instead of ready.
+    let delay = DelayedRetry { failed: true, returned: true, min_ms: 60_000, max_ms: 60_000 };
+    for delayed_retry in [None, Some(delay)] {
+        let mut machine = QueueMachine::new(Config {
+            bounds: Default::default(),
+            kind: Kind::Quorum,
+            settings: Arguments { delayed_retry, ..Arguments::default() },
+            auto_delete: true,
+        });
+        for index in 1..=4 {
+            let mut batch = BatchWriter::new(session, index);
+            batch.publish(&Publish { ttl_ms: Some(600_000), properties: &[0, 0], ..Publish::default() });
+            apply(&mut machine, index, batch.finish());
+        }
+        apply(&mut machine, 5, attach(5, 1));
+        let effects = apply(&mut machine, 6, lost.clone());
+        let reply = |seq, kind| Effect::Reply { session, seq, reply: queue::Reply { kind: Some(kind) } };
+        let gap = reply(0, ReplyKind::DeliveriesLost(queue::DeliveriesLost { consumer: 1, first: 1, end: 2 }));
+        assert!(matches!(&effects[..], [first, Effect::Deliver { seq: 2, delivery_id: 2, .. }] if *first == gap));
+        assert_eq!((machine.live(), machine.totals.gone[Exit::Lost]), (vec![2..3, 4..5], 2));
+
+        // A session that has missed all that gets the same answers again.
+        let consumers = vec![queue::ResyncConsumer { consumer: 1, next: 1, ..Default::default() }];
+        let mut again = Vec::new();
+        machine.resync(&queue::Resync { node: 1, incarnation: 1, id: 1, consumers, ..Default::default() }, &mut again);
+        assert_eq!(again, [effects[1].clone(), gap]);
+        assert_eq!(apply(&mut machine, 7, attach(5, 1))[0], reply(5, ReplyKind::Attached(Default::default())));
+        assert!(apply(&mut machine, 8, lost.clone()).is_empty(), "a repeated command has no effect");
+    }
+}
+
+fn check_credit(consumer: &Consumer) {
+    assert!(consumer.written <= consumer.last_id);
+    if consumer.attach.no_ack || consumer.attach.prefetch == 0 {
+        assert!((consumer.last_id - consumer.written).min(consumer.unsettled) <= UNWRITTEN_MAX);
+    } else {
+        assert!(consumer.unsettled <= u64::from(consumer.attach.prefetch), "over its prefetch limit");
+    }
+}
+
+#[test]
+fn after_an_entry_that_was_never_applied_no_other_message_is_lost() {
+    let session = SessionId { node: 1, incarnation: 1, id: 1 };
+    let settings = Arguments { len_max: Some(1), overflow: Overflow::RejectPublish, ..Arguments::default() };
+    let mut machine = QueueMachine::new(Config { settings, auto_delete: true, ..Config::default() });
+    let mut effects = Vec::new();
+    for index in 1..=7 {
+        let mut batch = BatchWriter::new(session, index);
+        match index {
+            1 => batch.push(&Command::Attach(queue::Attach { consumer: 1, prefetch: 1, ..Default::default() })),
+            // These numbers meant the messages of entries 2 and 3. Now they would mean those of 3 and 5.
+            4 | 6 => batch.settle(Outcome::Ack, &[NumberRange { first: index / 2 - 1, len: 1 }]),
+            _ => batch.publish(&Publish { properties: &[0, 0], ..Publish::default() }),
+        }
+        match index {
+            2 => machine.apply_lost(index),
+            _ => machine.apply(&meta(index), &batch.finish(), &mut effects),
+        }
+        machine = QueueMachine::restore(machine.declared().clone(), &machine.snapshot()).expect("its own snapshot");
+    }
+    assert!(!effects.iter().any(|effect| matches!(effect, Effect::Applied { upto: 2.., .. })));
+    let end = warren_proto::record::system(&Command::EntriesLost(vec![NumberRange { first: 2, len: 1 }]));
+    machine.apply(&meta(8), &end, &mut effects);
+    assert_eq!(machine.live(), [3..4, 5..6, 7..8]);
+    assert_eq!((machine.salvage_since(), machine.losses().entries, machine.sessions().count()), (None, 1, 0));
+    assert!(std::iter::from_fn(|| machine.ready.pop()).all(|(_, message)| message.acquired > 0));
+}

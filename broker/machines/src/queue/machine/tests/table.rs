@@ -1,0 +1,526 @@
+//! Test cases as text files: commands, a line of dashes, and the expected effects and counts. Other paragraphs are
+//! comments. With `UPDATE_EXPECT=1` in the environment, the test writes the actual results into the files instead.
+//!
+//! ```text
+//! new [OPTION]...                    creates an empty queue. Options: limit=N (delivery limit), auto-delete, quorum,
+//!                                      ttl=MS, expires=MS, len=N, bytes=N, reject, reject-dlx, dead-letters, single,
+//!                                      max-priority=N, retry=MS [retry-max=MS] [retry-failed] [retry-returned],
+//!                                      deduplicates, store, at-least-once, dead-letters-max=N, expired-max=N
+//! A COMMAND[; COMMAND]...            session A sends a batch, which becomes a log entry. Commands:
+//!                                      publish N [ttl=MS] [priority=N] [body=BYTES] [origin=GROUP:ID:FLOOR] [key=N]
+//!                                      get [no-ack] · peek POSITION · purge · stat · delete [if-unused] [if-empty]
+//!                                      attach C [prefetch=N] [priority=N] [no-ack] [exclusive] [timeout=MS]
+//!                                               [allowance=N] [link] [device]
+//!                                      credit C N · grant C UPTO [allowance=N] [echo=N] [drain]
+//!                                      cancel C [requeue]
+//!                                      claim C DELIVERY RANGE [acquired=N] [settled] · fenced TERM
+//!                                      received N (the replies to all commands up to number N)
+//!                                      ack|discard|reject|release RANGE[,RANGE]...
+//!                                      modify RANGE [failed] [undeliverable] [at=MS]
+//!                                      garbage (a command that cannot be decoded) · skip (leaves out one number)
+//!                                      and those for MQTT, in `store.rs`
+//! A again FROM [TO]                  session A sends its commands from number FROM on (up to TO) again
+//! tick                               an entry that only lets time pass
+//! delivered RANGE[,RANGE]...         these dead letters were delivered to all their target queues
+//! balance                            shows how many messages were taken in, and why they are gone
+//! configure VERSION [OPTION]...      new settings, with the options of `new`
+//! wait MS                            lets time pass before the next entry; each entry also takes a second
+//! down A                             session A has ended
+//! node-down NODE INCARNATION         a node's processes up to this incarnation have ended
+//! node-unreachable NODE INCARNATION  a node has been unreachable for too long
+//! resync A [C=NEXT]...               session A asks for deliveries to its consumers C from number NEXT on
+//! lease N                            the leader may deliver N messages early
+//! new-term                           the first entry of the next term
+//! end-handover                       the leader stops waiting for sessions
+//! snapshot                           replaces the machine by one that is restored from its snapshot
+//! leader                             prints the effects that a new leader performs
+//! ```
+//!
+//! A session is a letter, followed by `@NODE.INCARNATION` unless that is 1.1.
+
+use std::fmt::Write as _;
+
+use crate::queue_settings::DeadLetterStrategy;
+use bytes::Bytes;
+use warren_proto::record::{BatchWriter, Origin, Publish};
+
+use super::*;
+
+#[test]
+fn the_machine_answers_as_the_scripts_say() {
+    check_file("deliver.txt", include_str!("cases/deliver.txt"));
+    check_file("settle.txt", include_str!("cases/settle.txt"));
+    check_file("sessions.txt", include_str!("cases/sessions.txt"));
+    check_file("end.txt", include_str!("cases/end.txt"));
+    check_file("limits.txt", include_str!("cases/limits.txt"));
+    check_file("outcomes.txt", include_str!("cases/outcomes.txt"));
+    check_file("retry.txt", include_str!("cases/retry.txt"));
+    check_file("expiry.txt", include_str!("cases/expiry.txt"));
+    check_file("dead_letters.txt", include_str!("cases/dead_letters.txt"));
+    check_file("priorities.txt", include_str!("cases/priorities.txt"));
+    check_file("single_active.txt", include_str!("cases/single_active.txt"));
+    check_file("timeouts.txt", include_str!("cases/timeouts.txt"));
+    check_file("configure.txt", include_str!("cases/configure.txt"));
+    check_file("allowances.txt", include_str!("cases/allowances.txt"));
+    check_file("link_credit.txt", include_str!("cases/link_credit.txt"));
+    check_file("handover.txt", include_str!("cases/handover.txt"));
+    check_file("mqtt.txt", include_str!("cases/mqtt.txt"));
+}
+
+fn check_file(name: &str, text: &str) {
+    let mut world = World::new();
+    let mut actual = String::new();
+    for paragraph in text.trim_end().split("\n\n") {
+        if let Some((commands, _)) = paragraph.split_once("\n----") {
+            let result: String = commands.lines().map(|command| world.perform(command)).collect();
+            write!(actual, "{commands}\n----\n{result}\n").expect("a string grows");
+        } else {
+            writeln!(actual, "{paragraph}\n").expect("a string grows");
+        }
+    }
+    let actual = actual.trim_end().to_owned() + "\n";
+    if std::env::var_os("UPDATE_EXPECT").is_some() {
+        let path = format!("{}/src/queue/machine/tests/cases/{name}", env!("CARGO_MANIFEST_DIR"));
+        std::fs::write(path, actual).expect("the case file can be written");
+    } else {
+        assert_eq!(text, actual, "{name}: run with UPDATE_EXPECT=1 and look at what changed");
+    }
+}
+
+pub(super) struct World {
+    pub(super) machine: QueueMachine,
+    index: u64,
+    term: u64,
+    time_ms: u64,
+    /// All commands of each session, including those that it skipped.
+    sent: BTreeMap<SessionId, Vec<String>>,
+    effects: Vec<Effect>,
+}
+
+fn session(name: &str) -> SessionId {
+    let (letter, node) = name.split_once('@').unwrap_or((name, "1.1"));
+    let (node, incarnation) = node.split_once('.').expect("NODE.INCARNATION");
+    let letter = letter.bytes().next().expect("a letter");
+    SessionId { node: number(node), incarnation: number(incarnation), id: u64::from(letter - b'a') + 1 }
+}
+
+pub(super) fn number<T: std::str::FromStr>(text: &str) -> T {
+    text.parse().ok().unwrap_or_else(|| panic!("not a number: {text:?}"))
+}
+
+fn name(session: SessionId) -> String {
+    let letter = char::from(b'a' + session.id as u8 - 1);
+    match (session.node, session.incarnation) {
+        (1, 1) => letter.to_string(),
+        (node, incarnation) => format!("{letter}@{node}.{incarnation}"),
+    }
+}
+
+pub(super) fn ranges(text: &str) -> Vec<NumberRange> {
+    let range = |range: &str| {
+        let (first, last) = range.split_once('-').unwrap_or((range, range));
+        let (first, last): (u64, u64) = (number(first), number(last));
+        NumberRange { first, len: (last - first) as u32 + 1 }
+    };
+    text.split(',').map(range).collect()
+}
+
+/// One string for each sequence number that the command uses.
+fn expand(command: &str) -> Vec<String> {
+    let Some(message) = command.trim().strip_prefix("publish ") else {
+        return vec![command.trim().to_owned()];
+    };
+    let (count, options) = message.split_once(' ').unwrap_or((message, ""));
+    vec![format!("publish {options}"); number(count)]
+}
+
+/// The value of the option `key=value`.
+pub(super) fn option<T: std::str::FromStr>(words: &[&str], key: &str) -> Option<T> {
+    words.iter().find_map(|word| word.strip_prefix(key)?.strip_prefix('=')).map(number)
+}
+
+/// The settings that a line specifies.
+fn config(words: &[&str]) -> Config {
+    let overflow = match (words.contains(&"reject"), words.contains(&"reject-dlx")) {
+        (true, _) => Overflow::RejectPublish,
+        (_, true) => Overflow::RejectPublishDlx,
+        _ => Overflow::DropHead,
+    };
+    Config {
+        kind: if words.contains(&"quorum") { Kind::Quorum } else { Kind::Classic },
+        auto_delete: words.contains(&"auto-delete"),
+        bounds: Bounds {
+            dead_letters_max: option(words, "dead-letters-max").unwrap_or(u32::MAX),
+            expired_max: option(words, "expired-max").unwrap_or(Bounds::DEFAULT.expired_max),
+            ..Bounds::DEFAULT
+        },
+        settings: Arguments {
+            delivery_limit: option(words, "limit"),
+            message_ttl_ms: option(words, "ttl"),
+            expires_ms: option(words, "expires"),
+            len_max: option(words, "len"),
+            bytes_max: option(words, "bytes"),
+            overflow,
+            dead_letter_exchange: words.contains(&"dead-letters").then(|| "dead".into()),
+            dead_letter_strategy: match words.contains(&"at-least-once") {
+                true => DeadLetterStrategy::AtLeastOnce,
+                false => DeadLetterStrategy::AtMostOnce,
+            },
+            single_active_consumer: words.contains(&"single"),
+            priority_max: option(words, "max-priority"),
+            duty: if words.contains(&"store") { Duty::Store } else { Duty::Queue },
+            deduplicates: words.contains(&"deduplicates"),
+            delayed_retry: option(words, "retry").map(|min_ms: u64| DelayedRetry {
+                failed: !words.contains(&"retry-returned"),
+                returned: !words.contains(&"retry-failed"),
+                min_ms,
+                max_ms: option(words, "retry-max").unwrap_or(min_ms),
+            }),
+            ..Arguments::default()
+        },
+    }
+}
+
+impl World {
+    pub(super) fn new() -> Self {
+        Self {
+            machine: QueueMachine::new(Config::default()),
+            index: 0,
+            term: 1,
+            time_ms: 0,
+            sent: BTreeMap::new(),
+            effects: Vec::new(),
+        }
+    }
+
+    pub(super) fn perform(&mut self, line: &str) -> String {
+        let words: Vec<&str> = line.split_whitespace().collect();
+        match *words.as_slice() {
+            ["new", ..] => {
+                *self = Self::new();
+                self.machine = QueueMachine::new(config(&words));
+            }
+            ["configure", version, ..] => {
+                let configure = config(&words).to_proto(number(version));
+                self.apply(&warren_proto::record::system(&Command::Configure(configure)));
+            }
+            ["tick"] => self.apply(&warren_proto::record::system(&Command::Tick)),
+            ["lease", messages] => {
+                let messages = number(messages);
+                self.apply(&warren_proto::record::system(&Command::Lease(queue::Lease {
+                    messages,
+                    speculates: false,
+                })));
+            }
+            ["new-term"] => {
+                self.term += 1;
+                return self.perform("tick");
+            }
+            ["end-handover"] => self.apply(&warren_proto::record::system(&Command::EndHandover)),
+            ["delivered", ids] => {
+                self.apply(&warren_proto::record::system(&Command::RemoveDeadLetters(Exit::DeadLettered, ranges(ids))))
+            }
+            ["balance"] => {
+                let balance = self.machine.balance();
+                let gone = balance
+                    .gone
+                    .iter()
+                    .filter(|(_, count)| *count > 0)
+                    .map(|(exit, count)| format!(", {} {count}", exit.name()));
+                return format!("taken in {}{}\n", balance.taken_in, String::from_iter(gone));
+            }
+            ["wait", ms] => {
+                let ms: u64 = number(ms);
+                self.time_ms += ms;
+                return String::new();
+            }
+            ["down", who] => self.apply(&warren_proto::record::system(&Command::SessionDown(session(who)))),
+            ["node-down", node, incarnation] => {
+                let command = Command::NodeDown { node: number(node), incarnation: number(incarnation) };
+                self.apply(&warren_proto::record::system(&command));
+            }
+            ["node-unreachable", node, incarnation] => {
+                let command = Command::NodeUnreachable { node: number(node), incarnation: number(incarnation) };
+                self.apply(&warren_proto::record::system(&command));
+            }
+            ["resync", who, ref consumers @ ..] => {
+                let consumer = |word: &&str| {
+                    let (consumer, next) = word.split_once('=').expect("CONSUMER=NEXT");
+                    queue::ResyncConsumer {
+                        consumer: number(consumer),
+                        next: number(next),
+                        ..queue::ResyncConsumer::default()
+                    }
+                };
+                let SessionId { node, incarnation, id } = session(who);
+                let consumers = consumers.iter().map(consumer).collect();
+                self.machine.resync(
+                    &queue::Resync { bytes_max: 0, first_get: 0, node, incarnation, id, consumers, number: 7 },
+                    &mut self.effects,
+                );
+            }
+            ["snapshot"] => {
+                let chunks = self.machine.snapshot();
+                let config = self.machine.declared().clone();
+                self.machine = QueueMachine::restore(config, &chunks).expect("a machine can restore its own snapshot");
+                assert_eq!(self.machine.snapshot(), chunks);
+            }
+            ["leader"] => self.machine.entered_leader(&mut self.effects),
+            [who, "again", from, ref to @ ..] => {
+                let (id, from): (_, usize) = (session(who), number(from));
+                let to = to.first().map_or_else(|| self.sent[&id].len(), |to| number(to));
+                let commands = self.sent[&id][from - 1..to].to_vec();
+                self.send(id, from as u64, &commands);
+            }
+            [who, ..] => {
+                let id = session(who);
+                let commands = line.trim_start().strip_prefix(who).expect("the line starts with the session");
+                let mut commands: Vec<String> = commands.split(';').flat_map(expand).collect();
+                let sent = self.sent.entry(id).or_default();
+                if commands[0] == "skip" {
+                    sent.push(commands.remove(0));
+                }
+                let first = sent.len() as u64 + 1;
+                sent.extend(commands.iter().cloned());
+                self.send(id, first, &commands);
+            }
+            [] => panic!("an empty line among commands"),
+        }
+        check(&self.machine);
+        self.describe()
+    }
+
+    fn send(&mut self, session: SessionId, first_seq: u64, commands: &[String]) {
+        let mut batch = BatchWriter::new(session, first_seq);
+        let mut garbage = Vec::new();
+        for command in commands {
+            if command == "garbage" {
+                garbage.push(batch.len());
+                batch.push(&Command::Stat);
+            } else {
+                push(&mut batch, command);
+            }
+        }
+        let mut bytes = batch.finish().to_vec();
+        for kind_at in garbage {
+            bytes[kind_at] = 0xEE;
+        }
+        self.apply(&bytes);
+    }
+
+    fn apply(&mut self, payload: &[u8]) {
+        self.index += 1;
+        self.time_ms += 1_000;
+        let meta = Meta { term: self.term, time_ms: self.time_ms, ..meta(self.index) };
+        self.machine.apply(&meta, payload, &mut self.effects);
+    }
+
+    fn describe(&mut self) -> String {
+        let mut text = String::new();
+        let effects = std::mem::take(&mut self.effects);
+        for similar in effects.chunk_by(continues) {
+            match similar {
+                [first, .., last] if similar.len() > 5 => {
+                    let dots = format!("... {} more ...", similar.len() - 2);
+                    writeln!(text, "{}\n{dots}\n{}", describe(first), describe(last)).expect("a string grows");
+                }
+                _ => similar.iter().for_each(|effect| {
+                    writeln!(text, "{}", describe(effect)).expect("a string grows");
+                }),
+            }
+        }
+        let mut freed = Vec::new();
+        self.machine.take_freed(&mut freed);
+        if !freed.is_empty() {
+            writeln!(text, "freed {freed:?}").expect("a string grows");
+        }
+        let stats = self.machine.stats();
+        let (ready, unacked, consumers) = (stats.ready, stats.unacked, stats.consumers);
+        let ended = if stats.ended { ", ended" } else { "" };
+        let dead_letters = match stats.dead_letters {
+            0 => String::new(),
+            dead_letters => format!(", dead letters {dead_letters}"),
+        };
+        let due = match self.machine.next_deadline() {
+            None => String::new(),
+            Some(due_ms) => format!(", due in {}", due_ms.saturating_sub(self.time_ms)),
+        };
+        let store = super::store::summary(&self.machine);
+        writeln!(text, "= ready {ready}, unacked {unacked}, consumers {consumers}{dead_letters}{due}{ended}{store}")
+            .expect("a string grows");
+        text
+    }
+}
+
+fn push(batch: &mut BatchWriter, command: &str) {
+    let words: Vec<&str> = command.split_whitespace().collect();
+    let flag = |name| words.contains(&name);
+    let settle = |batch: &mut BatchWriter, outcome| batch.settle(outcome, &ranges(words[1]));
+    match words[0] {
+        "publish" => {
+            let body = [Bytes::from(vec![b'x'; option(&words, "body").unwrap_or(0)])];
+            let origin = option::<String>(&words, "origin").map(|text| {
+                let parts: Vec<u64> = text.split(':').map(number).collect();
+                Origin { group: parts[0], id: parts[1], floor: parts[2] }
+            });
+            batch.publish(&Publish {
+                ttl_ms: option(&words, "ttl"),
+                priority: option(&words, "priority"),
+                origin,
+                properties: &keyed_properties(option(&words, "key")),
+                body: &body,
+                ..MESSAGE
+            });
+        }
+        "received" => {
+            let upto = number(words[1]);
+            batch.push(&Command::RepliesReceived(queue::RepliesReceived { upto }));
+        }
+        "modify" => batch.push(&Command::Modify(queue::Modify {
+            messages: ranges(words[1]).into_iter().flat_map(NumberRange::numbers).collect(),
+            is_failed: flag("failed"),
+            is_undeliverable: flag("undeliverable"),
+            annotations: Bytes::new(),
+            delivery_time_ms: option(&words, "at").unwrap_or(0),
+        })),
+        "ack" => settle(batch, Outcome::Ack),
+        "discard" => settle(batch, Outcome::Discard),
+        "reject" => settle(batch, Outcome::Reject),
+        "release" => settle(batch, Outcome::Release),
+        "get" => batch.push(&Command::Get(queue::Get {
+            no_ack: flag("no-ack"),
+            peek_position: 0,
+            is_acked_by_session: false,
+        })),
+        "peek" => batch.push(&Command::Get(queue::Get {
+            no_ack: true,
+            peek_position: number(words[1]),
+            is_acked_by_session: false,
+        })),
+        "purge" => batch.push(&Command::Purge),
+        "stat" => batch.push(&Command::Stat),
+        "delete" => {
+            let (if_unused, if_empty) = (flag("if-unused"), flag("if-empty"));
+            batch.push(&Command::Delete(queue::Delete { if_unused, if_empty }));
+        }
+        "attach" => batch.push(&Command::Attach(queue::Attach {
+            consumer: number(words[1]),
+            tag: format!("ctag-{}", words[1]),
+            no_ack: flag("no-ack"),
+            exclusive: flag("exclusive"),
+            prefetch: option(&words, "prefetch").unwrap_or(0),
+            priority: option(&words, "priority").unwrap_or(0),
+            timeout_ms: option(&words, "timeout").unwrap_or(0),
+            allowance: option(&words, "allowance"),
+            owner: flag("device").then_some(queue::BridgeOwner { bridge: warren_model::mqtt::NO_BRIDGE, epoch: 1 }),
+            upto: flag("link").then_some(0),
+            ..queue::Attach::default()
+        })),
+        "grant" => batch.push(&Command::Grant(queue::Grant {
+            consumer: number(words[1]),
+            upto: number(words[2]),
+            allowance: option(&words, "allowance"),
+            echo: option(&words, "echo").unwrap_or(0),
+            drain: flag("drain"),
+        })),
+        "cancel" => {
+            batch.push(&Command::Cancel(queue::Cancel { consumer: number(words[1]), requeue: flag("requeue") }));
+        }
+        "claim" => {
+            let claims = ranges(words[3]).into_iter().map(|range| queue::Claim {
+                consumer: number(words[1]),
+                delivery: number(words[2]),
+                message: range.first,
+                len: range.len,
+                acquired: option(&words, "acquired").unwrap_or(0),
+                is_settled: flag("settled"),
+            });
+            let claims = claims.collect();
+            batch.push(&Command::Claims(queue::Claims { claims }));
+        }
+        "fenced" => batch.push(&Command::Fenced(queue::Fenced { term: number(words[1]) })),
+        "credit" => {
+            batch.push(&Command::Written(queue::Written { consumer: number(words[1]), written: number(words[2]) }));
+        }
+        "down" => batch.push(&Command::SessionDown(session(words[1]))),
+        _ => super::store::push(batch, &words),
+    }
+}
+
+pub(super) const MESSAGE: Publish<'static> = Publish {
+    persistent: true,
+    priority: None,
+    ttl_ms: None,
+    origin: None,
+    is_moved: false,
+    is_repeat: false,
+    format: warren_proto::record::Format::Amqp091,
+    annotations: &[],
+    bcc: &[],
+    exchange: b"",
+    routing_key: b"q",
+    properties: &[0, 0],
+    body: &[],
+};
+
+/// Whether `b` delivers the next message after `a`, to the same consumer and under the next delivery number.
+fn continues(a: &Effect, b: &Effect) -> bool {
+    let key = |effect: &Effect, plus| {
+        if let Effect::Deliver { session, consumer, delivery_id, seq, redelivered: false, log_ref, .. } = effect
+            && *consumer > 0
+        {
+            return Some((*session, *consumer, delivery_id + plus, seq + plus, log_ref.index));
+        }
+        None
+    };
+    key(a, 1).is_some() && key(a, 1) == key(b, 0)
+}
+
+fn describe(effect: &Effect) -> String {
+    match effect {
+        Effect::Applied { session, upto } => format!("{} applied {upto}", name(*session)),
+        Effect::Refused { session, range } => {
+            format!("{} refused {}-{}", name(*session), range.first, range.first + u64::from(range.len) - 1)
+        }
+        Effect::Reply { session, seq, reply: queue::Reply { kind: Some(ReplyKind::Mqtt(answer)) } } => {
+            format!("{} reply {seq} {}", name(*session), super::store::describe(answer))
+        }
+        Effect::Reply { session, seq, reply } => {
+            let kind = reply.kind.as_ref().map(|kind| format!("{kind:?}")).unwrap_or_default();
+            // The Debug text is `Variant(Message { .. })`. The variant and the message have the same name, so print
+            // only the message.
+            let kind = kind.replace("Attached { offset: None }", "Attached");
+            let kind = kind.replace("Cancelled { queue_ended: false }", "Cancelled");
+            let kind = kind.split_once('(').map_or("", |(_, message)| message.trim_end_matches(')'));
+            format!("{} reply {seq} {kind}", name(*session))
+        }
+        Effect::Deliver {
+            session,
+            consumer,
+            delivery_id,
+            get_seq,
+            seq,
+            redelivered,
+            acquired,
+            failed,
+            log_ref,
+            ..
+        } => {
+            let recipient = match *consumer {
+                0 => format!("get {get_seq}"),
+                super::super::store::LOOKUP => format!("lookup#{delivery_id}"),
+                _ => format!("{consumer}#{delivery_id}"),
+            };
+            let mut text = format!("{} {recipient} <- message {seq}, entry {}", name(*session), log_ref.index);
+            if *redelivered {
+                write!(text, ", again, acquired {acquired}, failed {failed}").expect("a string grows");
+            }
+            text
+        }
+        Effect::Gap { session, expected } => format!("{} gap, expected {expected}", name(*session)),
+        Effect::SessionEnded { session } => format!("{} session ended", name(*session)),
+        Effect::ConsumerTimedOut { session, consumer } => format!("{} {consumer} timed out", name(*session)),
+        Effect::QueueEnded => "queue ended".to_owned(),
+        Effect::FanOut(_) | Effect::Subscription { .. } => panic!("only an inbox has this effect"),
+    }
+}

@@ -1,0 +1,148 @@
+//! The queue settings that both the metadata and the queue machine use, so that neither depends on the other.
+//!
+//! `metadata/arguments/keys.rs` reads them from arguments and policies. A queue's log and snapshots store [`Arguments`]
+//! as JSON, so the names of its fields and variants must not change.
+
+use serde::{Deserialize, Serialize};
+
+use warren_model::name::{ExchangeName, RoutingKey};
+pub use warren_model::queue_type::Kind;
+
+/// A queue's parsed arguments, alone or merged with its policies. Absent ones are `None` or the default.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Arguments {
+    /// How long a message can be in the queue before it expires.
+    pub message_ttl_ms: Option<u64>,
+    /// How long the queue outlives its last use.
+    pub expires_ms: Option<u64>,
+    pub dead_letter_exchange: Option<ExchangeName>,
+    pub dead_letter_routing_key: Option<RoutingKey>,
+    pub dead_letter_strategy: DeadLetterStrategy,
+    /// The limit for the number of ready messages.
+    pub len_max: Option<u64>,
+    /// The limit for the total size of ready messages. Bodies count; in a quorum queue properties count as well.
+    pub bytes_max: Option<u64>,
+    /// What happens when the queue exceeds `len_max` or `bytes_max`.
+    pub overflow: Overflow,
+    /// The highest priority of a classic queue; `None`: the queue ignores priorities.
+    pub priority_max: Option<u8>,
+    /// Only one consumer receives messages at a time.
+    pub single_active_consumer: bool,
+    /// Failed deliveries after which a message is dropped or dead-lettered; `None`: never.
+    pub delivery_limit: Option<u32>,
+    /// The number of replicas that the declaration asks for.
+    pub group_size: Option<u32>,
+    /// The least number of replicas that the queue is grown to.
+    pub target_group_size: Option<u32>,
+    /// How a new queue's leader is chosen; `None`: the node's configuration decides.
+    pub leader_locator: Option<LeaderLocator>,
+    pub consumer_timeout_ms: Option<u64>,
+    /// How long the sessions of an unreachable node keep their unacked messages.
+    pub disconnected_timeout_ms: Option<u64>,
+    /// How long requeued messages are delayed; `None`: not at all.
+    pub delayed_retry: Option<DelayedRetry>,
+    /// Whether a message is dropped if one with the same `x-deduplication-header` is already in the queue.
+    pub deduplicates: bool,
+    /// How long a stream keeps a message at least.
+    pub age_max_ms: Option<u64>,
+    /// The size at which a stream starts a new segment; `None`: the default.
+    pub segment_bytes: Option<u64>,
+    /// No argument or policy sets it, and a queue with another duty than the default has no policies.
+    #[serde(skip)]
+    pub duty: Duty,
+}
+
+impl Arguments {
+    /// Whether a dead letter that finds no taker is kept. As in RabbitMQ, that also needs the overflow mode reject-publish.
+    #[inline]
+    pub fn is_at_least_once(&self) -> bool {
+        self.dead_letter_strategy == DeadLetterStrategy::AtLeastOnce && self.overflow == Overflow::RejectPublish
+    }
+}
+
+/// What the machine does with messages.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Duty {
+    /// It keeps them for consumers.
+    #[default]
+    Queue,
+    /// It keeps a virtual host's MQTT sessions and retained messages.
+    Store,
+    /// It passes them on at once, to a node's clean MQTT sessions.
+    Inbox,
+}
+
+/// What the queue does when it exceeds a length limit (`x-overflow`).
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Overflow {
+    /// Removes ready messages from the head of the queue.
+    #[default]
+    DropHead,
+    /// Refuses new messages.
+    RejectPublish,
+    /// Refuses new messages and dead-letters them.
+    RejectPublishDlx,
+}
+
+/// Which requeued messages a quorum queue delays, and for how long.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DelayedRetry {
+    /// Whether to delay messages whose delivery failed: the consumer rejected them, or its session ended.
+    pub failed: bool,
+    /// Whether to delay messages that were returned without a failure.
+    pub returned: bool,
+    /// The base retry delay. It is multiplied by the number of failed deliveries, or by 1 if there were none.
+    pub min_ms: u64,
+    /// The longest retry delay.
+    pub max_ms: u64,
+}
+
+/// The delivery guarantee for dead letters.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum DeadLetterStrategy {
+    #[default]
+    AtMostOnce,
+    AtLeastOnce,
+}
+
+/// Which node a new queue's leader should be on.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum LeaderLocator {
+    /// The leader is on the node to which the declaring client is connected.
+    #[default]
+    ClientLocal,
+    /// The leader is on the node with the fewest queue leaders.
+    Balanced,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Queue settings in the JSON form that the first release writes.
+    const STORED: &str = r#"{
+        "message_ttl_ms": 1, "expires_ms": 2, "dead_letter_exchange": "x", "dead_letter_routing_key": "k",
+        "dead_letter_strategy": "AtLeastOnce", "len_max": 3, "bytes_max": 4, "overflow": "RejectPublish",
+        "priority_max": 5, "single_active_consumer": true, "delivery_limit": 6, "group_size": 7,
+        "leader_locator": "Balanced", "consumer_timeout_ms": 8, "disconnected_timeout_ms": 9,
+        "delayed_retry": {"failed": true, "returned": false, "min_ms": 10, "max_ms": 11},
+        "deduplicates": true, "age_max_ms": 12, "segment_bytes": 13
+    }"#;
+
+    #[test]
+    fn stored_settings_keep_their_meaning() {
+        for text in [
+            STORED,
+            r#"{"dead_letter_strategy": "AtMostOnce", "overflow": "DropHead", "leader_locator": "ClientLocal"}"#,
+            r#"{"overflow": "RejectPublishDlx"}"#,
+        ] {
+            let settings: Arguments = serde_json::from_str(text).expect("valid settings");
+            let written = serde_json::to_value(settings).expect("JSON");
+            let stored: serde_json::Value = serde_json::from_str(text).expect("JSON");
+            for (key, value) in stored.as_object().expect("an object") {
+                assert_eq!(written.get(key), Some(value), "{key}");
+            }
+        }
+    }
+}

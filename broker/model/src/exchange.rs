@@ -1,0 +1,390 @@
+//! Exchanges: decides which queues and exchanges get a message, by the exchange's type and its bindings.
+//!
+//! A [`Matcher`] holds the bindings of one exchange. Copies share their data. The exchange's actor changes a copy and
+//! then publishes it, while connections continue to route with an older one. This module knows no vhosts and no
+//! connections, and only those parts of a message that matter for routing: see [`RoutingInput`].
+//!
+//! An `x-delayed-message` exchange has the matcher of another type, which its arguments name. The delay itself is
+//! implemented elsewhere: a delayed message first goes to a hidden queue. An `x-recent-history` exchange also stores
+//! its messages in a hidden queue.
+
+use std::str::FromStr;
+
+use bytes::Bytes;
+use warren_proto::{GroupId, NodeId};
+
+pub use self::direct::Direct;
+pub use self::federation::{HopFilter, RECEIVED_FROM};
+pub use self::hashed::ConsistentHash;
+pub use self::headers::Headers;
+pub use self::jms_topic::JmsTopic;
+pub use self::targets::Targets;
+pub use self::topic::Topic;
+pub use self::weighted_targets::{Rank, WeightedTargets};
+pub use self::work::{TURN_STEPS_MAX, Work};
+use crate::message::DELAY;
+use crate::name::ExchangeName;
+use crate::types::{Table, Value};
+
+mod direct;
+mod erlang_hash;
+mod federation;
+mod hashed;
+mod headers;
+mod jms_topic;
+mod selector;
+mod targets;
+pub mod term;
+mod topic;
+mod weighted_targets;
+mod work;
+
+/// The type of an exchange.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum Kind {
+    Direct,
+    Fanout,
+    Topic,
+    Headers,
+    ConsistentHash,
+    ModulusHash,
+    Random,
+    /// Sends each message to one of the bound queues whose leader is on the publisher's node.
+    LocalRandom,
+    /// Routes like fanout, and sends its latest messages to every newly bound queue.
+    RecentHistory,
+    /// Routes by JMS selectors in the bindings, which are conditions on headers.
+    JmsTopic,
+    /// Delays messages, then routes them like another type.
+    Delayed,
+    /// Routes like fanout, but only what its [`HopFilter`] admits. Federation links declare it at their upstreams.
+    FederationUpstream,
+}
+
+impl Kind {
+    pub const ALL: [Self; 12] = [
+        Self::Direct,
+        Self::Fanout,
+        Self::Topic,
+        Self::Headers,
+        Self::ConsistentHash,
+        Self::ModulusHash,
+        Self::Random,
+        Self::LocalRandom,
+        Self::RecentHistory,
+        Self::JmsTopic,
+        Self::Delayed,
+        Self::FederationUpstream,
+    ];
+
+    /// The type's name in declarations and listings.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Direct => "direct",
+            Self::Fanout => "fanout",
+            Self::Topic => "topic",
+            Self::Headers => "headers",
+            Self::ConsistentHash => "x-consistent-hash",
+            Self::ModulusHash => "x-modulus-hash",
+            Self::Random => "x-random",
+            Self::LocalRandom => "x-local-random",
+            Self::RecentHistory => "x-recent-history",
+            Self::JmsTopic => "x-jms-topic",
+            Self::Delayed => "x-delayed-message",
+            Self::FederationUpstream => "x-federation-upstream",
+        }
+    }
+
+    /// Whether exchanges of this type store messages, in a hidden queue of their own.
+    #[inline]
+    pub fn keeps_messages(self) -> bool {
+        matches!(self, Self::Delayed | Self::RecentHistory)
+    }
+
+    /// The type whose routing rules an exchange with these arguments uses. Never [`Kind::Delayed`]: a delayed exchange
+    /// without a valid `x-delayed-type` routes like a direct one.
+    pub fn matching(self, arguments: &Table) -> Self {
+        if self != Self::Delayed {
+            return self;
+        }
+        let named = arguments.get(DELAYED_TYPE).and_then(Value::as_str);
+        let named = named.and_then(|name| name.parse().ok());
+        named.filter(|kind| *kind != Self::Delayed).unwrap_or(Self::Direct)
+    }
+}
+
+/// The longest delay: ten years, as for expiration. Longer delays are reduced to it.
+const DELAY_MS_MAX: u64 = 315_360_000_000;
+
+/// The argument with the number of messages that a recent-history exchange stores.
+const HISTORY_LEN: &str = "x-recent-history-length";
+
+/// The number of messages that a recent-history exchange stores by default.
+const HISTORY_LEN_DEFAULT: u64 = 20;
+
+/// If this header is true, the message is not added to the history.
+const HISTORY_NO_STORE: &str = "x-recent-history-no-store";
+
+/// The number of messages that a recent-history exchange with these arguments stores.
+pub fn history_len(arguments: &Table) -> u64 {
+    let len = arguments.get(HISTORY_LEN).and_then(Value::as_i64);
+    len.and_then(|len| u64::try_from(len).ok()).unwrap_or(HISTORY_LEN_DEFAULT)
+}
+
+/// The argument with the type whose routing rules a delayed exchange uses.
+const DELAYED_TYPE: &str = "x-delayed-type";
+
+/// There is no exchange type with this name.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("unknown exchange type")]
+pub struct UnknownKind;
+
+impl FromStr for Kind {
+    type Err = UnknownKind;
+
+    fn from_str(name: &str) -> Result<Self, UnknownKind> {
+        Self::ALL.into_iter().find(|kind| kind.name() == name).ok_or(UnknownKind)
+    }
+}
+
+/// The destination of a binding.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum Target {
+    Queue(GroupId),
+    /// An exchange in the same vhost.
+    Exchange(ExchangeName),
+}
+
+/// The parts of a message that routing needs.
+#[derive(Clone, Debug)]
+pub struct RoutingInput<'a> {
+    /// The routing key, followed by those from the CC and BCC headers. Never empty.
+    pub routing_keys: &'a [&'a str],
+    /// The headers property, if there is one.
+    pub headers: Option<&'a Table>,
+    /// The publisher's properties, in the encoding of [`crate::types`].
+    pub properties: &'a Bytes,
+    /// A random number, for exchanges that choose a target at random.
+    pub draw: u64,
+    /// The cost of routing this message so far.
+    pub work: Work,
+    /// The node that routes the message.
+    pub node: NodeId,
+}
+
+/// The `x-delay` header in whole milliseconds. As in RabbitMQ's plugin, it may be any number, or a text with one.
+#[expect(clippy::cast_possible_truncation, reason = "the cast saturates")]
+pub fn delay_of(headers: &Table) -> Option<i64> {
+    let value = headers.get(DELAY)?;
+    let fraction = if let Value::F32(number) = *value {
+        number.into()
+    } else if let Value::F64(number) = *value {
+        number
+    } else if let Value::Decimal { scale, value } = *value {
+        f64::from(value) / 10_f64.powi(scale.into())
+    } else if let Some(text) = value.as_str() {
+        text.trim().parse().ok()?
+    } else {
+        return value.as_i64();
+    };
+    Some(fraction as i64)
+}
+
+impl<'a> RoutingInput<'a> {
+    /// How long a delayed exchange must delay the message, in milliseconds; `None`: not at all. An `x-delay` header
+    /// that is zero or negative marks a message whose delay has passed already.
+    pub fn delay_ms(&self) -> Option<u64> {
+        u64::try_from(delay_of(self.headers?)?).ok().filter(|delay| *delay > 0).map(|delay| delay.min(DELAY_MS_MAX))
+    }
+
+    /// Whether the message must not be added to an exchange's history.
+    pub fn is_not_stored(&self) -> bool {
+        self.headers.and_then(|headers| headers.get(HISTORY_NO_STORE)) == Some(&Value::Bool(true))
+    }
+
+    /// Creates routing input that has only routing keys, without headers or properties.
+    #[inline]
+    pub fn by_key(routing_keys: &'a [&'a str]) -> Self {
+        static NOTHING: Bytes = Bytes::new();
+        Self { routing_keys, headers: None, properties: &NOTHING, draw: 0, work: Work::default(), node: 0 }
+    }
+}
+
+/// The bindings of one exchange, in a form that is fast to search.
+#[derive(Clone, Debug)]
+pub enum Matcher {
+    Direct(Direct),
+    /// Every binding matches.
+    Fanout(Targets),
+    Topic(Topic),
+    Headers(Headers),
+    ConsistentHash(ConsistentHash),
+    ModulusHash(WeightedTargets),
+    /// Chooses one target by the random number that comes with the message. All targets have the same probability, even
+    /// if several bindings lead to one of them.
+    Random(WeightedTargets),
+    /// Matches all bound targets. The caller chooses one, because only it knows where the queues' leaders are.
+    LocalRandom(Targets),
+    JmsTopic(JmsTopic),
+    FederationUpstream(Targets, HopFilter),
+    /// Stands in for a matcher that could not be built. Messages that reach it must be refused.
+    Failed,
+}
+
+impl Matcher {
+    /// Creates a matcher without bindings.
+    pub fn new(kind: Kind, arguments: &Table) -> Self {
+        match kind.matching(arguments) {
+            Kind::Direct | Kind::Delayed => Self::Direct(Direct::default()),
+            Kind::Fanout | Kind::RecentHistory => Self::Fanout(Targets::default()),
+            Kind::Topic => Self::Topic(Topic::default()),
+            Kind::Headers => Self::Headers(Headers::default()),
+            Kind::ConsistentHash => Self::ConsistentHash(ConsistentHash::new(arguments)),
+            Kind::ModulusHash => Self::ModulusHash(WeightedTargets::default()),
+            Kind::Random => Self::Random(WeightedTargets::default()),
+            Kind::LocalRandom => Self::LocalRandom(Targets::default()),
+            Kind::JmsTopic => Self::JmsTopic(JmsTopic::default()),
+            Kind::FederationUpstream => Self::FederationUpstream(Targets::default(), HopFilter::of(arguments)),
+        }
+    }
+
+    /// Adds a binding. It must not exist yet.
+    pub fn bind(&mut self, routing_key: &str, arguments: &Table, target: &Target, rank: Rank) {
+        match self {
+            Self::Direct(direct) => direct.bind(routing_key, target),
+            Self::Fanout(all) | Self::LocalRandom(all) | Self::FederationUpstream(all, _) => all.add(target),
+            Self::Topic(topic) => topic.bind(routing_key, target),
+            Self::Headers(headers) => headers.bind(arguments, target),
+            Self::ConsistentHash(hash) => hash.bind(routing_key, target, rank),
+            Self::ModulusHash(targets) | Self::Random(targets) => targets.add(target, rank, 1),
+            Self::JmsTopic(topic) => topic.bind(arguments, target),
+            Self::Failed => {}
+        }
+    }
+
+    /// Removes a binding. It must exist.
+    pub fn unbind(&mut self, routing_key: &str, arguments: &Table, target: &Target, rank: Rank) {
+        match self {
+            Self::Direct(direct) => direct.unbind(routing_key, target),
+            Self::Fanout(all) | Self::LocalRandom(all) | Self::FederationUpstream(all, _) => all.remove(target),
+            Self::Topic(topic) => topic.unbind(routing_key, target),
+            Self::Headers(headers) => headers.unbind(arguments, target),
+            Self::ConsistentHash(hash) => hash.unbind(routing_key, target, rank),
+            Self::ModulusHash(targets) | Self::Random(targets) => targets.remove(target, rank, 1),
+            Self::JmsTopic(topic) => topic.unbind(arguments, target),
+            Self::Failed => {}
+        }
+    }
+
+    /// Appends the targets of all matching bindings. The same target can appear several times. Stops early, with an
+    /// incomplete result, when [`Work::is_too_much`].
+    pub fn matches(&self, arrival: &RoutingInput<'_>, out: &mut Vec<Target>) {
+        match self {
+            Self::Direct(direct) => by_each_key(arrival, out, |key, out| direct.matches(key, out)),
+            Self::Fanout(all) | Self::LocalRandom(all) => all.extend(out),
+            Self::Topic(topic) => by_each_key(arrival, out, |key, out| topic.matches(key, &arrival.work, out)),
+            Self::Headers(rules) => rules.matches(arrival.headers, &arrival.work, out),
+            Self::ConsistentHash(hash) => hash.matches(arrival, out),
+            Self::ModulusHash(targets) => out.extend(hashed::by_modulus(targets, arrival)),
+            Self::Random(targets) => out.extend(targets.by_modulus(arrival.draw).cloned()),
+            Self::JmsTopic(topic) => topic.matches(arrival.headers, &arrival.work, out),
+            Self::FederationUpstream(all, filter) if filter.admits(arrival.headers, &arrival.work) => all.extend(out),
+            Self::FederationUpstream(..) | Self::Failed => {}
+        }
+    }
+
+    /// Whether messages with the same routing key can have different targets.
+    #[inline]
+    pub fn uses_more_than_the_key(&self) -> bool {
+        match self {
+            Self::Direct(_) | Self::Fanout(_) | Self::Topic(_) | Self::ModulusHash(_) => false,
+            Self::Headers(_)
+            | Self::Random(_)
+            | Self::LocalRandom(_)
+            | Self::JmsTopic(_)
+            | Self::FederationUpstream(..)
+            | Self::Failed => true,
+            Self::ConsistentHash(hash) => hash.uses_more_than_the_key(),
+        }
+    }
+}
+
+/// Finds the targets for each routing key. From the second key on, the targets that are found count towards the work
+/// limit, because a message can have thousands of keys that all match the same bindings.
+fn by_each_key(arrival: &RoutingInput<'_>, out: &mut Vec<Target>, matches: impl Fn(&str, &mut Vec<Target>)) {
+    for (number, key) in arrival.routing_keys.iter().enumerate() {
+        let found = out.len();
+        matches(key, out);
+        if !arrival.work.take(1) || (number > 0 && !arrival.work.copy(out.len() - found)) {
+            return;
+        }
+    }
+}
+
+/// Why an exchange cannot be declared with these arguments. Clients receive this text.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct InvalidArguments(pub String);
+
+/// Checks the arguments of an exchange declaration.
+pub fn validate_arguments(kind: Kind, arguments: &Table) -> Result<(), InvalidArguments> {
+    match kind {
+        Kind::Direct
+        | Kind::Fanout
+        | Kind::Topic
+        | Kind::Headers
+        | Kind::ModulusHash
+        | Kind::Random
+        | Kind::LocalRandom
+        | Kind::JmsTopic => Ok(()),
+        Kind::RecentHistory => match arguments.get(HISTORY_LEN) {
+            None => Ok(()),
+            Some(len) if len.as_i64().is_some_and(|len| len > 0) => Ok(()),
+            Some(len) => Err(InvalidArguments(format!(
+                "Invalid argument {}, '{HISTORY_LEN}' must be a positive integer",
+                term::print(len)
+            ))),
+        },
+        Kind::FederationUpstream => federation::validate_arguments(arguments),
+        Kind::ConsistentHash => hashed::validate_arguments(arguments),
+        Kind::Delayed => match arguments.get(DELAYED_TYPE).and_then(Value::as_str) {
+            None => {
+                Err(InvalidArguments(format!("Invalid argument, '{DELAYED_TYPE}' must be an existing exchange type")))
+            }
+            Some(name) => match name.parse::<Kind>() {
+                Err(UnknownKind) => Err(InvalidArguments(format!("unknown exchange type '{name}'"))),
+                Ok(kind) if kind.keeps_messages() => {
+                    Err(InvalidArguments(format!("Invalid argument, '{name}' can't be used for '{DELAYED_TYPE}'")))
+                }
+                Ok(kind) => validate_arguments(kind, arguments),
+            },
+        },
+    }
+}
+
+/// Why a binding is not valid for its exchange's type. Clients receive this text.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct InvalidBinding(pub String);
+
+/// Checks a binding to an exchange with the routing rules of `kind`.
+pub fn validate_binding(kind: Kind, routing_key: &str, arguments: &Table) -> Result<(), InvalidBinding> {
+    match kind {
+        Kind::Direct
+        | Kind::Fanout
+        | Kind::ModulusHash
+        | Kind::Random
+        | Kind::RecentHistory
+        | Kind::Delayed
+        | Kind::FederationUpstream => Ok(()),
+        Kind::LocalRandom if routing_key.is_empty() => Ok(()),
+        Kind::LocalRandom => Err(InvalidBinding(format!("Non empty binding '{routing_key}' key not permitted"))),
+        Kind::Topic => topic::validate(routing_key),
+        Kind::Headers => headers::validate(arguments),
+        Kind::JmsTopic => jms_topic::validate(arguments),
+        Kind::ConsistentHash => hashed::validate_binding(routing_key),
+    }
+}
+
+#[cfg(test)]
+pub(crate) mod tests;

@@ -1,0 +1,269 @@
+//! Consistent hash and modulus hash exchanges: a hash of the message selects one of the bound targets.
+//!
+//! The hash is that of the first routing key. A consistent hash exchange can instead use a header (`hash-header`) or a
+//! property (`hash-property`). Messages without that header or property all go to the same target.
+//!
+//! Both select what RabbitMQ 4.3 selects with the same bindings, made in the same order. The exception is a header that is
+//! an array, a table or a decimal.
+
+use super::weighted_targets::{Rank, WeightedTargets};
+use super::{InvalidArguments, InvalidBinding, RoutingInput, Target, erlang_hash, term};
+use crate::types::{Properties, Table, Value};
+
+/// The highest weight of a binding. Low enough that the sum of all weights fits in 64 bits.
+const WEIGHT_MAX: u64 = u32::MAX as u64;
+
+/// `x-consistent-hash`: the binding key is a weight, and each target gets a corresponding share of the hashes. A new
+/// queue takes its share evenly from all others; nothing moves between the others.
+#[derive(Clone, Debug, Default)]
+pub struct ConsistentHash {
+    hash_on: HashOn,
+    weighted_targets: WeightedTargets,
+}
+
+/// The part of a message that is hashed.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+enum HashOn {
+    #[default]
+    RoutingKey,
+    Header(String),
+    Property(Property),
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Property {
+    CorrelationId,
+    MessageId,
+    Timestamp,
+}
+
+impl Property {
+    fn from_name(name: &str) -> Option<Self> {
+        match name {
+            "correlation_id" => Some(Self::CorrelationId),
+            "message_id" => Some(Self::MessageId),
+            "timestamp" => Some(Self::Timestamp),
+            _ => None,
+        }
+    }
+}
+
+fn argument<'a>(arguments: &'a Table, name: &str) -> Result<Option<&'a str>, InvalidArguments> {
+    match arguments.get(name) {
+        None => Ok(None),
+        Some(value) => value.as_str().map(Some).ok_or_else(|| {
+            InvalidArguments(format!(
+                "Invalid argument, '{name}' must be a string and is of type {}",
+                value.type_name()
+            ))
+        }),
+    }
+}
+
+/// Checks the arguments of a consistent hash exchange.
+pub(super) fn validate_arguments(arguments: &Table) -> Result<(), InvalidArguments> {
+    match (argument(arguments, "hash-header")?, argument(arguments, "hash-property")?) {
+        (Some(_), Some(_)) => Err(InvalidArguments("hash-header and hash-property are mutually exclusive".to_owned())),
+        (None, Some(name)) if Property::from_name(name).is_none() => {
+            Err(InvalidArguments(format!("Unsupported property: {name}")))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Checks a binding key of a consistent hash exchange.
+pub(super) fn validate_binding(routing_key: &str) -> Result<(), InvalidBinding> {
+    let digits = routing_key.strip_prefix(['+', '-']).unwrap_or(routing_key);
+    if digits.is_empty() || !digits.bytes().all(|byte| byte.is_ascii_digit()) {
+        let key = term::print(&Value::LongStr(routing_key.as_bytes().to_vec().into()));
+        return Err(InvalidBinding(format!("The binding key must be an integer: {key}")));
+    }
+    match weight(routing_key) {
+        0 if routing_key.starts_with('-') || digits.bytes().all(|byte| byte == b'0') => {
+            Err(InvalidBinding("The binding key must be greater than 0".to_owned()))
+        }
+        0 => Err(InvalidBinding(format!("The binding key must not be greater than {WEIGHT_MAX}"))),
+        _ => Ok(()),
+    }
+}
+
+/// The weight in a binding key; 0 if the key is not a valid weight.
+fn weight(routing_key: &str) -> u64 {
+    let weight = routing_key.parse().ok();
+    weight.filter(|weight| *weight <= WEIGHT_MAX).unwrap_or(0)
+}
+
+impl ConsistentHash {
+    pub(super) fn new(arguments: &Table) -> Self {
+        let text = |name| arguments.get(name).and_then(Value::as_str);
+        let property = text("hash-property").and_then(Property::from_name);
+        let hash_on = match (text("hash-header"), property) {
+            (Some(name), _) => HashOn::Header(name.to_owned()),
+            (None, Some(property)) => HashOn::Property(property),
+            (None, None) => HashOn::RoutingKey,
+        };
+        Self { hash_on, weighted_targets: WeightedTargets::default() }
+    }
+
+    /// Whether messages with the same routing key can have different targets.
+    pub(super) fn uses_more_than_the_key(&self) -> bool {
+        self.hash_on != HashOn::RoutingKey
+    }
+
+    pub(super) fn bind(&mut self, routing_key: &str, target: &Target, rank: Rank) {
+        self.weighted_targets.add(target, rank, weight(routing_key));
+    }
+
+    pub(super) fn unbind(&mut self, routing_key: &str, target: &Target, rank: Rank) {
+        self.weighted_targets.remove(target, rank, weight(routing_key));
+    }
+
+    pub(super) fn matches(&self, arrival: &RoutingInput<'_>, out: &mut Vec<Target>) {
+        let len = self.weighted_targets.total_weight();
+        if len > 0 {
+            let number = jump(self.hash_on.hash(arrival), len);
+            out.extend(self.weighted_targets.by_weight(number).cloned());
+        }
+    }
+}
+
+/// `x-modulus-hash`: the hash of all routing keys modulo the number of targets.
+pub(super) fn by_modulus(targets: &WeightedTargets, arrival: &RoutingInput<'_>) -> Option<Target> {
+    targets.by_modulus(erlang_hash::of_list(arrival.routing_keys).into()).cloned()
+}
+
+impl HashOn {
+    fn hash(&self, arrival: &RoutingInput<'_>) -> u64 {
+        let text = match self {
+            Self::RoutingKey => {
+                return erlang_hash::of_binary(arrival.routing_keys.first().unwrap_or(&"").as_bytes()).into();
+            }
+            Self::Header(name) => {
+                return hash_of_header(arrival.headers.and_then(|all| all.get(name)).unwrap_or(&Value::Void));
+            }
+            Self::Property(property) => {
+                // Decoding cannot fail, because the properties were checked when the message was published.
+                let properties = Properties::decode(arrival.properties).unwrap_or_default();
+                match property {
+                    Property::CorrelationId => properties.correlation_id.map(|id| id.to_string()),
+                    Property::MessageId => properties.message_id.map(|id| id.to_string()),
+                    Property::Timestamp => properties.timestamp.map(|seconds| seconds.to_string()),
+                }
+            }
+        };
+        text.map_or(erlang_hash::UNDEFINED, |text| erlang_hash::of_binary(text.as_bytes())).into()
+    }
+}
+
+/// An integer is its own hash.
+#[expect(clippy::wildcard_enum_match_arm, reason = "there are seven types of integers")]
+fn hash_of_header(value: &Value) -> u64 {
+    let hash = match value {
+        Value::Void => erlang_hash::UNDEFINED,
+        Value::Bool(false) => erlang_hash::FALSE,
+        Value::Bool(true) => erlang_hash::TRUE,
+        Value::LongStr(bytes) | Value::ByteArray(bytes) => erlang_hash::of_binary(bytes),
+        Value::F32(number) => erlang_hash::of_float((*number).into()),
+        Value::F64(number) => erlang_hash::of_float(*number),
+        Value::Timestamp(seconds) => return seconds.wrapping_mul(1_000),
+        other => match other.as_i64() {
+            Some(number) => return number.cast_unsigned(),
+            None => erlang_hash::of_binary(term::text(other).as_bytes()),
+        },
+    };
+    hash.into()
+}
+
+/// Jump consistent hash (Lamping and Veach, 2014): maps a hash evenly to a number below `len`. If `len` grows, only the
+/// necessary share of hashes moves, and all of them to the new numbers. The loop jumps to the next length at which the
+/// result would change, about ln(len) times. A division rounds alike on all machines.
+fn jump(hash: u64, len: u64) -> u64 {
+    let jumps = erlang_hash::fractions(hash).scan(0_u64, |number, fraction| {
+        *number = (((*number + 1) as f64 / fraction) as u64).max(*number + 1);
+        (*number < len).then_some(*number)
+    });
+    jumps.last().unwrap_or(0)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_higher_total_weight_moves_only_the_necessary_hashes() {
+        for len in 1..200 {
+            let mut moved = 0;
+            for key in 0..500_u64 {
+                let hash = erlang_hash::of_binary(&key.to_le_bytes()).into();
+                let (before, after) = (jump(hash, len), jump(hash, len + 1));
+                assert!(before < len);
+                if before != after {
+                    assert_eq!(after, len, "hashes only move to the new number");
+                    moved += 1;
+                }
+            }
+            // When a bucket is added, only its even share of the 500 hashes may change buckets, with some tolerance.
+            assert!(moved <= 2 * 500 / (len + 1) + 30, "{moved} of 500 moved at {len}");
+        }
+        assert!(jump(u64::MAX, u64::MAX) < u64::MAX);
+    }
+
+    /// The numbers are those of Erlang/OTP 25.
+    #[test]
+    fn hashes_are_those_of_rabbitmq() {
+        let text = |text: &'static str| Value::LongStr(text.into());
+        for (header, bucket) in [
+            (Value::Void, 242_831),
+            (Value::Bool(true), 175_696),
+            (text(""), 792_163),
+            (text("customer-17"), 754_205),
+            (text("twelve bytes"), 593_134),
+            (text("a key of more than twenty-four bytes"), 41_007),
+            (Value::F32(1.5), 150_821),
+            (Value::U8(7), 588_800),
+            (Value::I32(-7), 829_725),
+            (Value::I64((1 << 40) + 5), 606_527),
+        ] {
+            assert_eq!(jump(hash_of_header(&header), 1_000_000), bucket, "{header:?}");
+        }
+        assert_eq!([&["a"][..], &["a", "b"]].map(erlang_hash::of_list), [53_691_870, 3_094_894]);
+    }
+
+    #[test]
+    fn targets_get_shares_by_weight() {
+        let mut exchange = ConsistentHash::default();
+        for (number, weight) in [(1, "1"), (2, "2"), (3, "5")] {
+            exchange.bind(weight, &Target::Queue(number), Rank::default());
+        }
+        let mut counts = [0; 4];
+        for key in 0..8_000 {
+            let mut out = Vec::new();
+            exchange.matches(&RoutingInput::by_key(&[&key.to_string()]), &mut out);
+            let [Target::Queue(number)] = out[..] else { panic!("one queue, not {out:?}") };
+            counts[number as usize] += 1;
+        }
+        for (number, due) in [(1, 1_000_i32), (2, 2_000), (3, 5_000)] {
+            assert!((counts[number] - due).abs() < due / 10, "{counts:?}");
+        }
+    }
+
+    #[test]
+    fn weights_are_positive_integers() {
+        for (key, text) in [
+            ("", "The binding key must be an integer: <<>>"),
+            ("x", "The binding key must be an integer: <<\"x\">>"),
+            ("1.5", "The binding key must be an integer: <<\"1.5\">>"),
+            ("0", "The binding key must be greater than 0"),
+            ("-3", "The binding key must be greater than 0"),
+            ("4294967296", "The binding key must not be greater than 4294967295"),
+            ("99999999999999999999999", "The binding key must not be greater than 4294967295"),
+        ] {
+            assert_eq!(validate_binding(key), Err(InvalidBinding(text.to_owned())));
+            assert_eq!(weight(key), 0);
+        }
+        for (key, due) in [("1", 1), ("+5", 5), ("007", 7), ("4294967295", WEIGHT_MAX)] {
+            assert_eq!(validate_binding(key), Ok(()));
+            assert_eq!(weight(key), due);
+        }
+    }
+}

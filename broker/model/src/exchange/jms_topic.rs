@@ -1,0 +1,75 @@
+//! `x-jms-topic` exchange: every binding has a JMS selector, and matches messages whose headers fulfil it.
+
+use std::sync::Arc;
+
+use imbl::OrdMap;
+
+use super::selector::Selector;
+use super::{InvalidBinding, Target, Targets, Work, term};
+use crate::types::{Table, Value};
+
+/// The binding argument with the selector.
+const SELECTOR: &str = "rjms_erlang_selector";
+/// The typical length of a term in a selector's text.
+const TERM_LEN: usize = 32;
+/// Searching this many headers for a name takes as long as one comparison of [`Work`].
+const HEADERS_PER_COMPARISON: usize = 16;
+
+/// All distinct selectors, each with the targets of its bindings.
+#[derive(Clone, Debug, Default)]
+pub struct JmsTopic {
+    /// The parsed selectors with their targets, keyed by the selector's text.
+    selectors: OrdMap<Arc<[u8]>, (Arc<Selector>, Targets)>,
+}
+
+pub(super) fn validate(arguments: &Table) -> Result<(), InvalidBinding> {
+    let selector = match arguments.get(SELECTOR) {
+        Some(Value::LongStr(text)) => Selector::parse(text),
+        Some(other) => Err(term::print(other)),
+        // As in RabbitMQ, a binding without a selector is allowed but never matches.
+        None => return Ok(()),
+    };
+    selector.map(drop).map_err(|reason| InvalidBinding(format!("invalid JMS selector: {reason}")))
+}
+
+impl JmsTopic {
+    pub(super) fn bind(&mut self, arguments: &Table, target: &Target) {
+        let Some(Value::LongStr(text)) = arguments.get(SELECTOR) else {
+            return;
+        };
+        if let Some((_, targets)) = self.selectors.get_mut(&**text) {
+            return targets.add(target);
+        }
+        // Selectors are checked when a binding is created. One that only a newer build can parse never matches here.
+        if let Ok(selector) = Selector::parse(text) {
+            let mut targets = Targets::default();
+            targets.add(target);
+            self.selectors.insert(Arc::from(&**text), (Arc::new(selector), targets));
+        }
+    }
+
+    pub(super) fn unbind(&mut self, arguments: &Table, target: &Target) {
+        let Some(Value::LongStr(text)) = arguments.get(SELECTOR) else {
+            return;
+        };
+        if let Some((_, targets)) = self.selectors.get_mut(&**text) {
+            targets.remove(target);
+            if targets.is_empty() {
+                self.selectors.remove(&**text);
+            }
+        }
+    }
+
+    pub(super) fn matches(&self, headers: Option<&Table>, work: &Work, out: &mut Vec<Target>) {
+        // Count the worst case: each term of a selector searches all of the message's headers.
+        let search = 1 + headers.map_or(0, Table::len) / HEADERS_PER_COMPARISON;
+        for (text, (selector, targets)) in &self.selectors {
+            if !work.compare(text.len().div_ceil(TERM_LEN) * search) {
+                return;
+            }
+            if selector.matches(headers, work) {
+                targets.extend(out);
+            }
+        }
+    }
+}

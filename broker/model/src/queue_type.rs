@@ -1,0 +1,47 @@
+//! The types of queues.
+
+use crate::types::{Table, Value};
+
+/// The declared type of a queue (`x-queue-type`). Durable, non-exclusive queues of every type are replicated. Between
+/// classic and quorum queues, the type selects the defaults and what is refused.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum Kind {
+    #[default]
+    Classic,
+    Quorum,
+    Stream,
+}
+
+impl Kind {
+    /// The queue type's name in `x-queue-type` and in listings.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Classic => "classic",
+            Self::Quorum => "quorum",
+            Self::Stream => "stream",
+        }
+    }
+
+    /// The name of RabbitMQ's Erlang module for the queue type, which error texts and metrics use.
+    pub fn module(self) -> &'static str {
+        match self {
+            Self::Classic => "rabbit_classic_queue",
+            Self::Quorum => "rabbit_quorum_queue",
+            Self::Stream => "rabbit_stream_queue",
+        }
+    }
+
+    /// The type with this name.
+    pub fn from_name(name: &str) -> Option<Self> {
+        [Self::Classic, Self::Quorum, Self::Stream].into_iter().find(|kind| kind.name() == name)
+    }
+
+    /// The type that these arguments declare; classic by default.
+    pub fn of(arguments: &Table) -> Self {
+        match arguments.get("x-queue-type") {
+            Some(Value::LongStr(name)) if name == "quorum" => Self::Quorum,
+            Some(Value::LongStr(name)) if name == "stream" => Self::Stream,
+            _ => Self::Classic,
+        }
+    }
+}

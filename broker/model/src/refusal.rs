@@ -1,0 +1,65 @@
+//! Why the broker refuses a client's request. Each protocol translates the reason into its own error codes.
+
+use serde::{Deserialize, Serialize};
+
+use crate::message;
+
+/// The category of a refusal. Each protocol maps it to its own error code.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Reason {
+    /// The user lacks the permission.
+    AccessRefused,
+    /// No user may do this.
+    Forbidden,
+    /// The request names an object that does not exist.
+    NotFound,
+    /// The resource belongs to another session.
+    Locked,
+    /// The request conflicts with the current state, or is invalid in itself.
+    PreconditionFailed,
+    /// A declaration's arguments do not suit the existing object, or its type.
+    Conflict,
+    /// There are as many queues, exchanges or virtual hosts as there may be.
+    LimitReached,
+    /// The virtual host does not exist.
+    NoVhost,
+    /// The user may not use the virtual host.
+    NoVhostAccess,
+    /// There are as many connections, channels, consumers or client properties as there may be.
+    ClientLimit,
+    /// The broker, or this type of queue, has no such feature.
+    NotSupported,
+    /// The client holds more of the node's memory than it may.
+    Exhausted,
+    /// The broker or an operator ends the session, through no fault of the client.
+    Forced,
+    /// The user's token is no longer valid.
+    Expired,
+    /// The user's backend has to be asked first. The client is not told, because its step is repeated.
+    Undecided,
+    /// The cluster cannot perform the request at present.
+    InternalError,
+}
+
+/// A refused request. It has changed nothing.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{text}")]
+pub struct Refusal {
+    /// The kind of error, which decides the protocol's error code.
+    pub reason: Reason,
+    /// The explanation, in RabbitMQ's wording because clients match on it.
+    pub text: String,
+}
+
+impl Refusal {
+    pub fn new(reason: Reason, text: impl Into<String>) -> Self {
+        let text = text.into();
+        Self { reason, text }
+    }
+}
+
+impl From<message::Invalid> for Refusal {
+    fn from(invalid: message::Invalid) -> Self {
+        Self::new(Reason::PreconditionFailed, invalid.text)
+    }
+}

@@ -1,0 +1,204 @@
+//! The memory that a node holds for its clients, and its limit.
+//!
+//! Each connection has limits of its own, but many connections together could still fill the node. Above the node's limit,
+//! those that hold more than an equal part of it are slowed down or closed; the others notice nothing.
+//!
+//! Memory that cannot be reclaimed, such as deliveries in the output, is rationed earlier: see [`HeldMemory::share`].
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use prometheus::IntGauge;
+
+use crate::metrics::METRICS;
+
+/// Connections that hold fewer bytes than this are not counted when the node's limit is divided into shares.
+const COUNTED_MIN: usize = 64 << 10;
+
+/// What a node's [`NodeMemory`] is for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Budget {
+    /// What clients have sent and queues have not applied, whole or in part.
+    Input,
+    /// Publishes on their way to queues. [`Budget::Input`] counts the same bytes.
+    InFlight,
+    /// What clients have not read.
+    Output,
+    /// Channels, consumers, unsettled deliveries and cached routes.
+    Channels,
+    /// The copies of their indexes that leaders need for early deliveries.
+    Previews,
+    /// The messages that transient queues have not paged out.
+    Transient,
+}
+
+impl Budget {
+    /// How many bytes of it this process uses.
+    pub fn used(self) -> u64 {
+        METRICS.budget_used.with_label_values(&[self.name()]).get() as u64
+    }
+
+    /// Its size in bytes; 0 until the node has set it.
+    pub fn limit(self) -> u64 {
+        METRICS.budget_limit.with_label_values(&[self.name()]).get() as u64
+    }
+
+    fn name(self) -> &'static str {
+        match self {
+            Self::Input => "input",
+            Self::InFlight => "in_flight",
+            Self::Output => "output",
+            Self::Channels => "channels",
+            Self::Previews => "previews",
+            Self::Transient => "transient",
+        }
+    }
+}
+
+/// The memory that all connections of a node hold together. Clones share the same count.
+#[derive(Clone, Debug)]
+pub struct NodeMemory(Arc<Inner>);
+
+#[derive(Debug)]
+struct Inner {
+    /// The limit, in bytes.
+    max: usize,
+    held: IntGauge,
+    /// The number of connections that hold at least [`COUNTED_MIN`].
+    holders: AtomicUsize,
+}
+
+impl NodeMemory {
+    /// Creates an empty count with a limit of `max` bytes.
+    pub fn new(max: usize) -> Self {
+        Self::counted_in(IntGauge::new("held", "bytes").expect("the name is valid"), max)
+    }
+
+    /// Creates the count of one of this process's budgets, which operators can see.
+    pub fn of(budget: Budget, max: usize) -> Self {
+        let limit = METRICS.budget_limit.with_label_values(&[budget.name()]);
+        limit.set(i64::try_from(max).unwrap_or(i64::MAX));
+        Self::counted_in(METRICS.budget_used.with_label_values(&[budget.name()]), max)
+    }
+
+    /// How many bytes are held.
+    pub fn used(&self) -> usize {
+        self.0.held()
+    }
+
+    /// The limit, in bytes.
+    pub fn limit(&self) -> usize {
+        self.0.max
+    }
+
+    /// Takes `bytes` if they fit within the limit.
+    pub fn take(&self, bytes: usize) -> Option<HeldMemory> {
+        let mut held = HeldMemory::new(self.clone());
+        held.set(bytes);
+        (!held.is_node_above(1)).then_some(held)
+    }
+
+    fn counted_in(held: IntGauge, max: usize) -> Self {
+        let holders = AtomicUsize::new(0);
+        Self(Arc::new(Inner { max, held, holders }))
+    }
+}
+
+impl Inner {
+    fn held(&self) -> usize {
+        self.held.get() as usize
+    }
+}
+
+/// One connection's part of [`NodeMemory`]. Dropping it gives everything back.
+#[derive(Debug)]
+pub struct HeldMemory {
+    node: NodeMemory,
+    bytes: usize,
+}
+
+impl HeldMemory {
+    pub fn new(node: NodeMemory) -> Self {
+        Self { node, bytes: 0 }
+    }
+
+    /// Sets the number of bytes that the connection holds, and updates the node's total.
+    pub fn set(&mut self, bytes: usize) {
+        if bytes == self.bytes {
+            return;
+        }
+        let NodeMemory(node) = &self.node;
+        node.held.add(bytes as i64 - self.bytes as i64);
+        match (self.bytes >= COUNTED_MIN, bytes >= COUNTED_MIN) {
+            (false, true) => drop(node.holders.fetch_add(1, Ordering::Relaxed)),
+            (true, false) => drop(node.holders.fetch_sub(1, Ordering::Relaxed)),
+            _ => {}
+        }
+        self.bytes = bytes;
+    }
+
+    /// What the connection holds, in bytes.
+    pub fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// How many bytes a connection may hold; `None` as long as less than half of the node's limit is used.
+    ///
+    /// A connection keeps the larger share that it got when there were fewer connections. So only an eighth of the
+    /// limit is divided: then the shares of hundreds of connections that arrive one after the other still fit into the
+    /// second half of the limit.
+    pub fn share(&self) -> Option<usize> {
+        let NodeMemory(node) = &self.node;
+        let share = || (node.max / 8 / node.holders.load(Ordering::Relaxed).max(1)).max(COUNTED_MIN);
+        (node.held() > node.max / 2).then(share)
+    }
+
+    /// Whether all connections together hold more than `times` the node's limit.
+    pub fn is_node_above(&self, times: usize) -> bool {
+        let NodeMemory(node) = &self.node;
+        node.held() > node.max.saturating_mul(times)
+    }
+
+    /// Whether all connections together hold more than a quarter of the node's limit.
+    pub fn is_node_above_quarter(&self) -> bool {
+        let NodeMemory(node) = &self.node;
+        node.held() > node.max / 4
+    }
+
+    /// The node's limit, if it is exceeded and this connection holds more than an equal part of it.
+    pub fn exceeded_limit(&self) -> Option<usize> {
+        let NodeMemory(node) = &self.node;
+        let part = node.max / node.holders.load(Ordering::Relaxed).max(1);
+        (node.held() > node.max && self.bytes > part.max(COUNTED_MIN)).then_some(node.max)
+    }
+}
+
+impl Drop for HeldMemory {
+    fn drop(&mut self) {
+        self.set(0);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn above_the_limit_only_those_with_the_most_are_concerned() {
+        let node = NodeMemory::new(10 << 20);
+        let mut all: Vec<HeldMemory> = (0..4).map(|_| HeldMemory::new(node.clone())).collect();
+        let exceeded =
+            |all: &[HeldMemory]| -> Vec<bool> { all.iter().map(|one| one.exceeded_limit().is_some()).collect() };
+        for (one, bytes) in all.iter_mut().zip([1 << 10, 2 << 20, 4 << 20, 3 << 20]) {
+            one.set(bytes);
+        }
+        assert_eq!(exceeded(&all), [false; 4], "10 MiB are allowed, and 1 KiB does not count");
+        all[3].set(5 << 20);
+        assert_eq!(exceeded(&all), [false, false, true, true]);
+        drop(all.pop());
+        assert_eq!(exceeded(&all), [false; 3]);
+        all.clear();
+        assert_eq!(node.0.held(), 0);
+        assert_eq!(node.0.holders.load(Ordering::Relaxed), 0);
+    }
+}

@@ -1,0 +1,164 @@
+//! Replicas and consumers as operators see them.
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+use warren_cluster::group::shell::GroupShell;
+use warren_cluster::group::{Role, Status};
+use warren_cluster::machine::Machine;
+use warren_machines::queue::machine::{Balance, Cached, Losses};
+use warren_proto::record::SessionId;
+
+use crate::statistics::{Lengths, QueueGauges};
+
+/// One replica as its node sees it. Nodes of different builds exchange this, so the field names must not change.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Replica {
+    pub group: u64,
+    pub node: u64,
+    /// `leader`, `follower`, `candidate`, `repairing` or `crashed`.
+    pub role: String,
+    /// The group's voters, as known to this replica.
+    pub voters: Vec<u64>,
+    /// The group's learners, as known to this replica.
+    pub learners: Vec<u64>,
+    /// Whether this replica may have lost its log, and has no vote until it has caught up.
+    pub may_have_lost_log: bool,
+    /// Whether it has what could be read from an old or damaged store, although it may have lost its log.
+    pub is_salvaged: bool,
+    /// Whether it has no vote because it repairs its log.
+    pub is_repairing: bool,
+    /// What the queue has lost to damage.
+    pub losses: Losses,
+    /// Whether this replica is intact, and certain that the group has two voters.
+    pub is_pair: bool,
+    /// For the metadata: the members that had the data of another cluster when they last connected.
+    pub foreign_nodes: Vec<u64>,
+    /// The epoch of the latest forced recovery that this replica knows of.
+    pub recovery_epoch: u64,
+    /// Voters that could take over leadership immediately. Only the leader reports them.
+    pub caught_up_voters: Vec<u64>,
+    /// The term and the log positions are `None` for a transient queue.
+    pub term: Option<u64>,
+    pub last_index: Option<u64>,
+    pub commit: Option<u64>,
+    pub applied: Option<u64>,
+    pub snapshot_index: Option<u64>,
+    /// The whole Raft status, which only the replica's own node has.
+    #[serde(skip)]
+    pub raft: Option<Status>,
+    /// The index of the last entry that the counts include; `None` if they are no guide to the queue's contents.
+    pub counted_at: Option<u64>,
+    pub lengths: Lengths,
+    /// The gauges that the state machine knows: all but those of memory.
+    pub gauges: QueueGauges,
+    pub balance: Balance,
+    /// For a stream: the offsets of its oldest message and of its next one.
+    pub offsets: Option<(u64, u64)>,
+    /// Messages enqueued since the queue was created.
+    pub published: u64,
+    /// Those of them that a migration has brought.
+    pub migrated: u64,
+    /// Log entries that were read from disk.
+    pub reads: u64,
+    /// The leader's consumer utilisation, 0 to 1. It is 0 without consumers.
+    pub utilisation: f64,
+    pub consumers: Vec<Consumer>,
+    /// The statistics that are expensive to compute; `None` unless they were requested.
+    pub details: Option<Details>,
+    /// Why the replica is down, if `role` is `crashed`.
+    pub crash: Option<Crash>,
+}
+
+impl Replica {
+    /// Adds what the replica knows of its Raft group.
+    pub fn in_group<M: Machine>(self, shell: &GroupShell<M>) -> Self {
+        let (core, status) = (shell.core(), shell.status());
+        let may_take_over = |voter: &u64| status.role == Role::Leader && core.has_caught_up(*voter);
+        Self {
+            voters: core.members().to_vec(),
+            caught_up_voters: core.members().iter().copied().filter(may_take_over).collect(),
+            learners: core.learners().to_vec(),
+            may_have_lost_log: core.may_have_lost_log(),
+            is_salvaged: status.is_salvaged,
+            is_repairing: status.is_repairing,
+            is_pair: core.is_pair(),
+            recovery_epoch: core.recovery_epoch(),
+            term: Some(status.term),
+            last_index: Some(status.last_index),
+            commit: Some(status.commit),
+            applied: Some(status.applied),
+            snapshot_index: Some(status.snapshot_index),
+            raft: Some(status),
+            ..self
+        }
+    }
+
+    /// The replica whose counts are closest to the truth while a queue has no leader, if any knows the queue's contents.
+    pub fn stand_in(replicas: &[Self]) -> Option<&Self> {
+        replicas.iter().filter(|replica| replica.counted_at.is_some()).max_by_key(|replica| replica.counted_at)
+    }
+
+    /// The running replica that knows most about the group.
+    pub fn best_informed(replicas: &[Self]) -> Option<&Self> {
+        let informed = replicas.iter().filter(|replica| !replica.may_have_lost_log && replica.crash.is_none());
+        informed.max_by_key(|replica| replica.applied)
+    }
+
+    /// Whether a forced recovery could go on with this replica.
+    pub fn may_survive(&self) -> bool {
+        (!self.may_have_lost_log || self.is_salvaged) && self.last_index.is_some()
+    }
+}
+
+/// Why a replica has crashed.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Crash {
+    /// The panic's message and source location.
+    pub reason: String,
+    /// The log entry on which it crashed; `None` if it did not crash while it applied an entry.
+    pub entry: Option<u64>,
+}
+
+impl fmt::Display for Crash {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.entry {
+            Some(entry) => write!(f, "log entry {entry}: {}", self.reason),
+            None => f.write_str(&self.reason),
+        }
+    }
+}
+
+/// Statistics that require a scan of the queue's messages.
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+pub struct Details {
+    /// The timestamp property of the oldest message, in seconds.
+    pub head_timestamp: Option<u64>,
+    /// How long the oldest message has been in the queue.
+    pub head_age_ms: Option<u64>,
+    /// Messages in memory; `None` for a stream.
+    pub cached: Option<Cached>,
+    /// Approximate memory of this replica, in bytes.
+    pub memory: u64,
+}
+
+/// A consumer as operators see it.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Consumer {
+    pub session: SessionId,
+    pub channel: u32,
+    pub tag: String,
+    pub no_ack: bool,
+    pub exclusive: bool,
+    pub prefetch: u32,
+    /// The consumer is an AMQP 1.0 link that cannot get a message now.
+    pub lacks_link_credit: bool,
+    /// Whether another one is the single active consumer.
+    pub waits: bool,
+    /// Deliveries that the consumer has not settled.
+    pub unsettled: u64,
+    /// The encoded table: a decoded one takes far more memory.
+    pub arguments: Vec<u8>,
+}

@@ -1,0 +1,191 @@
+//! The messages for the actors of queues and of the metadata, and the size limit for their mailboxes.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use actix::prelude::*;
+use bytes::Bytes;
+use tokio::sync::{oneshot, watch};
+use warren_cluster::NodeId;
+use warren_cluster::group::Event;
+use warren_cluster::log::writer::Persisted;
+use warren_machines::backup;
+use warren_machines::metadata::Queue;
+use warren_machines::queue::machine::{BrowseFrom, BrowsedPart};
+use warren_proto::queue;
+
+use super::{Replica, SessionEvent, StorePage, StoreQuery};
+use crate::mailbox::{Mailbox, Refused};
+
+/// The byte limit for a mailbox. It applies to batches and to Raft messages separately.
+pub(super) const WAITING_BYTES_MAX: usize = 32 << 20;
+
+/// A message for the actor of a queue or of the metadata.
+#[derive(Message)]
+#[rtype(result = "()")]
+pub enum Inbound {
+    /// An event for the actor's Raft group.
+    Group(Event),
+    /// Commands for the actor's state machine. A queue can get several batches, concatenated.
+    Batch {
+        /// The sender's node, which is redirected if this replica is not the leader.
+        from: NodeId,
+        /// Batches encoded as in `record.rs`, or encoded metadata changes if this is the metadata group.
+        bytes: Bytes,
+        /// This message's reservation in the mailbox's byte budget.
+        room: MailboxPermit,
+    },
+    /// A Raft message for the actor's group.
+    Raft {
+        /// The encoded Raft message, which the broker does not interpret.
+        bytes: Bytes,
+        /// This message's reservation in the mailbox's byte budget.
+        room: MailboxPermit,
+    },
+    /// An event for the session with this number, through which the queue sends its dead letters or has sent them.
+    DeadLetterEvent(u64, Box<SessionEvent>),
+    /// A session asks the leader to resend its unsettled deliveries.
+    Resync(queue::Resync),
+    /// A node's incarnation counts as ended. If it returns, its sessions are told to close.
+    IncarnationEnded {
+        /// The node whose incarnation has ended.
+        node: NodeId,
+        /// The node's latest ended incarnation. All earlier ones have ended too.
+        incarnation: u64,
+    },
+    /// Messages to and from the given node may have been lost.
+    PeerLinkReset(NodeId),
+    /// The peer link to the given node has room again. For this node: its sessions have taken a round of an inbox.
+    PeerLinkWritable(NodeId),
+    /// The given node asks who leads the group.
+    LeaderQuery(NodeId),
+    /// The queue's settings changed.
+    Configured(Arc<Queue>),
+    /// The queue's target replicas and preferred leader.
+    Placed(Arc<Queue>),
+    /// A node started or stopped handing its queues over, because of maintenance or clock skew.
+    DrainChanged(NodeId),
+    /// A node is about to leave the cluster, so the metadata group's leader removes that node from the group. This
+    /// notice expires unless it is repeated.
+    NodeLeaving(NodeId),
+    /// The queue's leader asks which placement epoch this replica knows.
+    ReplicaQuery(NodeId),
+    /// A node reports that it has a replica.
+    ReplicaStatus {
+        /// The node that has the replica.
+        node: NodeId,
+        /// The placement epoch that the replica knows.
+        placement_epoch: u64,
+    },
+    /// The replica was removed from its group: stop, and delete all data except the Raft state that a later replica on
+    /// this node must honour. The listener is notified when the deletion is on disk.
+    Retire(Arc<dyn Persisted>),
+    /// Restart a crashed replica: all log writes that it had submitted are now complete. The number identifies the
+    /// restart request, so that a stale notification is ignored.
+    Restart(u64),
+    /// An operator wants a crashed replica to start again.
+    Resume,
+    /// Describe the replica for operators.
+    Describe {
+        /// Whether to include [`Details`](super::Details).
+        in_detail: bool,
+        /// Receives the description.
+        answer: oneshot::Sender<Replica>,
+    },
+    /// Show messages to an operator. Only the leader answers.
+    Browse {
+        /// The position in the queue at which browsing begins.
+        from: BrowseFrom,
+        /// Receives the next page of messages.
+        answer: oneshot::Sender<BrowsedPart>,
+    },
+    /// List the sessions or the retained messages of an MQTT store. Only the leader answers.
+    ListStore { query: StoreQuery, answer: oneshot::Sender<StorePage> },
+    /// Sample arriving messages for the live tail. Only the leader answers.
+    Tail {
+        /// The number of the first sample to return.
+        from: u64,
+        /// Receives the samples.
+        answer: oneshot::Sender<BrowsedPart>,
+    },
+    /// Keep a federation link told how many more messages the consumers can take. A follower says 0.
+    WatchDemand(watch::Sender<u64>),
+    /// Perform a step of a backup. Only the leader answers.
+    Backup {
+        /// Identifies the backup.
+        id: u64,
+        step: backup::Step,
+        /// Receives the answer, and the encoded record of its part.
+        answer: oneshot::Sender<(backup::StepResult, Bytes)>,
+    },
+    /// Stop; with `delete`, also delete all data.
+    Stop {
+        /// Whether the queue was deleted.
+        delete: bool,
+    },
+}
+
+impl Inbound {
+    /// Wraps commands for the actor's state machine.
+    pub fn batch(from: NodeId, bytes: Bytes) -> Self {
+        let room = MailboxPermit::default();
+        Self::Batch { from, bytes, room }
+    }
+
+    /// Wraps a Raft message for the actor's group.
+    pub fn raft(bytes: Bytes) -> Self {
+        let room = MailboxPermit::default();
+        Self::Raft { bytes, room }
+    }
+}
+
+/// A reservation in a mailbox's byte budget, released when the message is dropped.
+#[derive(Debug, Default)]
+pub struct MailboxPermit(Option<(Arc<AtomicUsize>, usize)>);
+
+impl MailboxPermit {
+    /// Reserves `bytes` unless the total would exceed `most`. An empty mailbox accepts one message of any size.
+    fn take(waiting: &Arc<AtomicUsize>, bytes: usize, most: usize) -> Option<Self> {
+        let fits = |before: usize| (before == 0 || before + bytes <= most).then_some(before + bytes);
+        waiting.fetch_update(Ordering::Relaxed, Ordering::Relaxed, fits).ok()?;
+        Some(Self(Some((waiting.clone(), bytes))))
+    }
+}
+
+impl Drop for MailboxPermit {
+    fn drop(&mut self) {
+        if let Some((waiting, bytes)) = self.0.take() {
+            waiting.fetch_sub(bytes, Ordering::Relaxed);
+        }
+    }
+}
+
+/// A mailbox with separate byte limits for batches and Raft messages. Senders resend what it refuses.
+#[derive(Debug)]
+pub(super) struct Bounded<M> {
+    mailbox: M,
+    batches: Arc<AtomicUsize>,
+    raft: Arc<AtomicUsize>,
+}
+
+impl<M: Mailbox<Inbound>> Bounded<M> {
+    pub(super) fn new(mailbox: M) -> Self {
+        Self { mailbox, batches: Arc::default(), raft: Arc::default() }
+    }
+}
+
+impl<M: Mailbox<Inbound>> Mailbox<Inbound> for Bounded<M> {
+    fn offer(&self, mut message: Inbound) -> Result<(), Refused> {
+        let (room, bytes, waiting) = match &mut message {
+            Inbound::Batch { bytes, room, .. } => (room, bytes, &self.batches),
+            Inbound::Raft { bytes, room } => (room, bytes, &self.raft),
+            _ => return self.mailbox.offer(message),
+        };
+        *room = MailboxPermit::take(waiting, bytes.len(), WAITING_BYTES_MAX).ok_or(Refused::Full)?;
+        self.mailbox.offer(message)
+    }
+
+    fn force_send(&self, message: Inbound) {
+        self.mailbox.force_send(message);
+    }
+}

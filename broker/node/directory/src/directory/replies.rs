@@ -1,0 +1,128 @@
+//! Forwards direct replies between nodes, at most once and without waiting.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use prost::Message as _;
+use warren_cluster::NodeId;
+use warren_cluster::transport::Port;
+use warren_machines::queue::client::ChannelId;
+use warren_proto::node::{DirectReply, DirectReplyQuery, DirectReplyStatus, NodeMessage, node_message::Kind};
+use warren_proto::record::SessionId;
+
+use super::{Directory, SessionEvent};
+use crate::direct_reply::{CountGuard, Registry, Reply, Token};
+
+/// An encoded direct reply. It counts towards the replier's bytes in transit until the peer link drops it.
+struct Payload {
+    bytes: Vec<u8>,
+    _in_transit: Option<CountGuard>,
+}
+
+impl AsRef<[u8]> for Payload {
+    fn as_ref(&self) -> &[u8] {
+        &self.bytes
+    }
+}
+
+impl Directory {
+    /// The channels of this node that consume replies.
+    pub fn replies(&self) -> &Arc<Registry> {
+        &self.replies
+    }
+
+    fn is_here(&self, session: SessionId) -> bool {
+        session.node == self.node && session.incarnation == self.incarnation
+    }
+
+    /// Sends a reply to its requester, wherever that is. Dropped if the peer link is full or down.
+    pub fn send_reply(&self, reply: Reply) {
+        let node = reply.token.session.node;
+        if node == self.node {
+            return self.deliver_reply(reply);
+        }
+        let message =
+            DirectReply { vhost: reply.vhost.as_str().to_owned(), queue: reply.token.name(), payload: reply.payload };
+        let kind = Some(Kind::DirectReply(message));
+        let payload =
+            Bytes::from_owner(Payload { bytes: NodeMessage { kind }.encode_to_vec(), _in_transit: reply.in_transit });
+        if self.post(node, Port::NODE, 0, payload).is_err() {
+            tracing::debug!(node, "a reply was dropped: the peer link is full or down");
+        }
+    }
+
+    fn deliver_reply(&self, reply: Reply) {
+        let session = reply.token.session;
+        if !self.is_here(session) {
+            return;
+        }
+        let mailbox = self.sessions().get(&session.id).cloned();
+        // The mailbox bound can be ignored: the registry limits a session's unread replies.
+        if let Some(mailbox) = mailbox
+            && let Some(accepted) = self.replies.accept(reply)
+        {
+            mailbox.force_send(SessionEvent::Reply(Box::new(accepted)));
+        }
+    }
+
+    /// Delivers a direct reply from another node to its requester on this node.
+    pub fn reply_arrived(&self, message: &DirectReply) {
+        let Some(token) = Token::parse(&message.queue) else {
+            return;
+        };
+        self.deliver_reply(Reply {
+            token,
+            vhost: message.vhost.as_str().into(),
+            // Copied, so that the reply does not keep the rest of its envelope alive.
+            payload: Bytes::copy_from_slice(&message.payload),
+            in_transit: None,
+        });
+    }
+
+    /// Asks a requester's node whether the requester is still there; the answer, if one comes, is
+    /// [`SessionEvent::ReplyQueueStatus`].
+    pub fn ask_reply(&self, asker: SessionId, channel: ChannelId, vhost: &str, token: &Token) {
+        let query = DirectReplyQuery {
+            vhost: vhost.to_owned(),
+            queue: token.name(),
+            incarnation: asker.incarnation,
+            session: asker.id,
+            channel: u32::from(channel.number),
+            opening: channel.opening,
+        };
+        self.tell(token.session.node, Kind::DirectReplyQuery(query));
+    }
+
+    /// Another node asks whether a requester exists on this node.
+    pub fn reply_asked(&self, from: NodeId, query: DirectReplyQuery) {
+        let exists = Token::parse(&query.queue)
+            .is_some_and(|token| self.is_here(token.session) && self.replies.contains(&token, &query.vhost));
+        let answer = DirectReplyStatus {
+            queue: query.queue,
+            exists,
+            incarnation: query.incarnation,
+            session: query.session,
+            channel: query.channel,
+            opening: query.opening,
+        };
+        self.tell(from, Kind::DirectReplyStatus(answer));
+    }
+
+    /// Passes another node's answer to [`Self::ask_reply`] on to the session that asked.
+    pub fn on_direct_reply_status(&self, answer: DirectReplyStatus) {
+        let Ok(number) = u16::try_from(answer.channel) else {
+            return;
+        };
+        let mailbox = self.sessions().get(&answer.session).cloned();
+        if answer.incarnation == self.incarnation
+            && let Some(mailbox) = mailbox
+        {
+            // The mailbox bound can be ignored: there is one answer per query, and a channel has one query at a time.
+            mailbox.force_send(SessionEvent::ReplyQueueStatus {
+                channel: ChannelId { number, opening: answer.opening },
+                queue: answer.queue,
+                exists: answer.exists,
+            });
+        }
+    }
+}

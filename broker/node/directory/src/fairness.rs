@@ -1,0 +1,198 @@
+//! Keeps a busy actor from holding up the other actors of its thread.
+
+use std::future::poll_fn;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::task::{Context, Poll, Wake, Waker};
+use std::time::Duration;
+
+use actix::{Actor, AsyncContext as _, fut};
+use futures_util::task::AtomicWaker;
+use rustix::time::{ClockId, clock_gettime};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+
+use crate::metrics::METRICS;
+
+/// How long an actor may handle messages before it yields. With shorter turns, a publisher on a transient queue's thread
+/// gets ahead of the queue's consumers.
+const TURN_MS: u64 = 3;
+/// The filter expressions of all streams of a thread get one part in this many of its time.
+const FILTER_PARTS: u32 = 4;
+
+thread_local! {
+    /// Streams take their [`FilterTurn`]s one at a time. Each holds a reference from its request to the end of its rest.
+    static FILTERING: Arc<Semaphore> = Arc::new(Semaphore::new(1));
+}
+
+/// Completes after all runnable tasks of the thread have run and the runtime has checked the sockets.
+///
+/// A plain yield is not enough: it completes as soon as anything else wakes its task, and while any task is runnable,
+/// the runtime checks the sockets only now and then.
+pub async fn yield_fairly() {
+    let state = Arc::new(FairYield::default());
+    let waker = Waker::from(Arc::clone(&state));
+    // Polling the yield future once is enough to register the waker.
+    let _yields = std::pin::pin!(tokio::task::yield_now()).poll(&mut Context::from_waker(&waker));
+    poll_fn(|context| {
+        state.task.register(context.waker());
+        match state.have_others_run.load(Ordering::Relaxed) {
+            true => Poll::Ready(()),
+            false => Poll::Pending,
+        }
+    })
+    .await;
+}
+
+#[derive(Debug, Default)]
+struct FairYield {
+    have_others_run: AtomicBool,
+    task: AtomicWaker,
+}
+
+impl Wake for FairYield {
+    fn wake(self: Arc<Self>) {
+        self.have_others_run.store(true, Ordering::Relaxed);
+        self.task.wake();
+    }
+}
+
+/// The time in which an actor has handled messages without a break. Left alone, actix goes on for as long as the mailbox
+/// has any.
+#[derive(Debug, Default)]
+pub struct Turn {
+    began_ms: u64,
+    /// When the latest handler ended.
+    handled_ms: u64,
+    /// By how much it may be longer than [`TURN_MS`].
+    extra_ms: u64,
+}
+
+impl Turn {
+    pub fn longer_by(extra_ms: u64) -> Self {
+        Self { extra_ms, ..Self::default() }
+    }
+
+    /// Must be called at the end of a handler that ran from `began_ms` to `now_ms`. After [`TURN_MS`] without a break,
+    /// makes the actor yield before its next message.
+    pub fn handled<A>(&mut self, ctx: &mut actix::Context<A>, began_ms: u64, now_ms: u64)
+    where
+        A: Actor<Context = actix::Context<A>>,
+    {
+        if began_ms != self.handled_ms {
+            self.began_ms = began_ms;
+        }
+        self.handled_ms = now_ms;
+        if now_ms >= self.began_ms + TURN_MS + self.extra_ms {
+            self.began_ms = now_ms;
+            METRICS.ended_turns.inc();
+            ctx.wait(fut::wrap_future(yield_fairly()));
+        }
+    }
+}
+
+/// A stream's turn to evaluate filter expressions. Clients choose what those cost, and one message can take many times
+/// [`TURN_MS`], so the stream pays for the measured time with a rest.
+pub struct FilterTurn(OwnedSemaphorePermit);
+
+impl FilterTurn {
+    pub async fn wait() -> Self {
+        Self(FILTERING.with(Arc::clone).acquire_owned().await.expect("the semaphore is never closed"))
+    }
+
+    /// Calls `work` at once. The future completes when the stream may ask for its next turn.
+    pub fn take(self, work: &mut dyn FnMut()) -> impl Future<Output = ()> + use<> {
+        let began_ms = processor_ms();
+        work();
+        self.rest(Duration::from_millis(processor_ms() - began_ms))
+    }
+
+    /// No filter of the thread runs for as long as this one has. The remainder of the rest delays only this stream.
+    async fn rest(self, used: Duration) {
+        if used.is_zero() {
+            return yield_fairly().await;
+        }
+        let line = Arc::clone(self.0.semaphore());
+        tokio::time::sleep(used).await;
+        drop(self);
+        let streams = Arc::strong_count(&line) as u32 - 1;
+        tokio::time::sleep(used * (FILTER_PARTS * streams - 2)).await;
+    }
+}
+
+/// The processor time of this thread. A turn of less than a millisecond counts as 0 or 1, which is right on average.
+fn processor_ms() -> u64 {
+    let time = clock_gettime(ClockId::ThreadCPUTime);
+    (time.tv_sec * 1_000 + time.tv_nsec / 1_000_000) as u64
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::RefCell;
+    use std::rc::Rc;
+
+    use actix::{Handler, Message};
+
+    use super::*;
+
+    #[derive(Message)]
+    #[rtype(result = "()")]
+    struct Work {
+        began_ms: u64,
+        ended_ms: u64,
+    }
+
+    struct Worker {
+        name: char,
+        turns: Rc<RefCell<String>>,
+        turn: Turn,
+    }
+
+    impl Actor for Worker {
+        type Context = actix::Context<Self>;
+    }
+
+    impl Handler<Work> for Worker {
+        type Result = ();
+
+        fn handle(&mut self, work: Work, ctx: &mut Self::Context) {
+            self.turns.borrow_mut().push(self.name);
+            self.turn.handled(ctx, work.began_ms, work.ended_ms);
+        }
+    }
+
+    /// The order in which two actors handle their messages, if the first actor's handlers begin and end at these times.
+    fn turns(times_ms: [(u64, u64); 3]) -> String {
+        actix_rt::System::new().block_on(async {
+            let turns = Rc::new(RefCell::new(String::new()));
+            let start = |name| {
+                let turns = Rc::clone(&turns);
+                Worker { name, turns, turn: Turn::default() }.start()
+            };
+            let (busy, quiet) = (start('b'), start('q'));
+            let mut handled: Vec<_> =
+                times_ms.map(|(began_ms, ended_ms)| busy.send(Work { began_ms, ended_ms })).into();
+            handled.push(quiet.send(Work { began_ms: 0, ended_ms: 0 }));
+            futures_util::future::try_join_all(handled).await.expect("they run");
+            turns.take()
+        })
+    }
+
+    #[tokio::test]
+    async fn no_filter_of_the_thread_runs_right_after_a_costly_one() {
+        use futures_util::FutureExt as _;
+
+        let mut rest = Box::pin(FilterTurn::wait().await.rest(Duration::from_secs(3_600)));
+        assert!((&mut rest).now_or_never().is_none() && FilterTurn::wait().now_or_never().is_none());
+        // The stream is deleted.
+        drop(rest);
+        assert!(FilterTurn::wait().now_or_never().is_some());
+    }
+
+    #[test]
+    fn an_actor_yields_after_working_without_a_break() {
+        assert_eq!(turns([(10, 10), (10, 11), (11, 12)]), "bbbq");
+        assert_eq!(turns([(10, 12), (20, 22), (30, 32)]), "bbbq");
+        assert_eq!(turns([(10, 12), (12, 14), (14, 16)]), "bbqb");
+        assert_eq!(turns([(10, 20), (20, 21), (21, 22)]), "bqbb");
+    }
+}

@@ -1,0 +1,22 @@
+//! What all actors of a node share: each other's mailboxes, who leads which queue, the metadata, the clock, budgets,
+//! alarms and statistics.
+//!
+//! The crates of a node know nothing of raft-rs, RocksDB or tonic: groups, logs and peer links are `warren_cluster`'s. Nor
+//! do they know a client protocol, the configuration file, the HTTP API or operators' commands.
+
+pub mod alarms;
+pub mod budget;
+pub mod clock;
+pub mod contain;
+pub mod copies;
+pub mod direct_reply;
+pub mod directory;
+pub mod fairness;
+pub mod fatal;
+pub mod files;
+pub mod mailbox;
+pub mod metadata;
+pub mod metrics;
+pub mod reset;
+pub mod stage;
+pub mod statistics;

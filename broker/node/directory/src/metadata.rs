@@ -1,0 +1,176 @@
+//! The handle through which all other parts of this node submit metadata changes.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
+
+use actix::prelude::*;
+use bytes::Bytes;
+use tokio::sync::oneshot;
+use warren_cluster::GroupId;
+use warren_machines::metadata::{Change, NodeIncarnation, Outcome, Request, View};
+use warren_model::name::VhostName;
+
+use crate::mailbox::{Mailbox, MailboxRef};
+
+/// The metadata count as stalled after this long without progress: several elections, or a very large entry.
+const STALLED_MS: u64 = 5_000;
+/// How often a request checks whether its lagging node has [reached](View::reached) what it requires.
+pub const LAG_POLL_MS: u64 = 50;
+
+/// The change may or may not take effect: no majority answered in time.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("the metadata group did not answer in time")]
+pub struct Unavailable;
+
+/// A request from this node to its metadata actor.
+#[derive(Message)]
+#[rtype(result = "()")]
+pub struct Submit {
+    /// Identifies the request.
+    pub request: Request,
+    /// The command as it goes into the log. `None`: see [`MetadataClient::put_in_force`].
+    pub command: Option<Bytes>,
+    /// Gets the outcome once the change holds here and on every reachable node. Dropped on timeout.
+    pub answer: Option<oneshot::Sender<Outcome>>,
+    /// See [`Change::is_topology`].
+    pub is_topology: bool,
+    /// Requests with the same key share one change while that is on its way.
+    pub shared: Option<Shared>,
+}
+
+/// The declarations that each MQTT client asks for until they are made, so that a crowd would repeat them for every device.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Shared {
+    Store(VhostName),
+    Inbox(VhostName),
+}
+
+/// A handle to this node's replica of the metadata. Clones refer to the same replica.
+#[derive(Clone)]
+pub struct MetadataClient {
+    view: View,
+    node_incarnation: NodeIncarnation,
+    actor: MailboxRef<Submit>,
+    next: Arc<AtomicU64>,
+    /// When the replica last had a leader and was not waiting in vain for a change, by [`crate::clock::now_ms`].
+    advanced_ms: Arc<AtomicU64>,
+    leads: Arc<AtomicBool>,
+}
+
+impl MetadataClient {
+    /// Creates a handle on `actor` for this incarnation of the node.
+    pub fn new(view: View, node_incarnation: NodeIncarnation, actor: impl Mailbox<Submit> + 'static) -> Self {
+        Self {
+            view,
+            node_incarnation,
+            actor: Arc::new(actor),
+            next: Arc::new(AtomicU64::new(1)),
+            advanced_ms: Arc::default(),
+            leads: Arc::default(),
+        }
+    }
+
+    /// This node's view of the metadata.
+    pub fn view(&self) -> &View {
+        &self.view
+    }
+
+    /// Records that the replica advances.
+    pub fn note_advance(&self, now_ms: u64) {
+        self.advanced_ms.store(now_ms, Ordering::Relaxed);
+    }
+
+    pub fn set_leads(&self, leads: bool) {
+        self.leads.store(leads, Ordering::Relaxed);
+    }
+
+    /// Whether this node led the metadata's group at its last tick. Two nodes may say so for a while.
+    pub fn leads(&self) -> bool {
+        self.leads.load(Ordering::Relaxed)
+    }
+
+    /// Whether changes cannot be made through this node. Does not need the replica's thread, which may be stuck.
+    pub fn is_stalled(&self, now_ms: u64) -> bool {
+        now_ms.saturating_sub(self.advanced_ms.load(Ordering::Relaxed)) > STALLED_MS
+    }
+
+    fn request(&self) -> Request {
+        Request {
+            node: self.node_incarnation.node,
+            incarnation: self.node_incarnation.incarnation,
+            id: self.next.fetch_add(1, Ordering::Relaxed),
+        }
+    }
+
+    /// Waits until the view shows the changes that other nodes have answered so far. Only a node that lags has to.
+    pub async fn catch_up(&self) {
+        let required = self.view.required();
+        while self.view.served() < required {
+            tokio::time::sleep(Duration::from_millis(LAG_POLL_MS)).await;
+        }
+    }
+
+    /// Makes a change. Resolves when a client that gets the reply sees the change on any reachable node.
+    pub async fn submit(&self, change: Change) -> Result<Outcome, Unavailable> {
+        self.ask(change).await.map_err(|_| Unavailable)
+    }
+
+    /// Like [`MetadataClient::submit`], for callers that cannot await. The receiver gets the outcome, or is closed
+    /// where `submit` would fail.
+    pub fn ask(&self, change: Change) -> oneshot::Receiver<Outcome> {
+        let (answer, outcome) = oneshot::channel();
+        if let Err(refusal) = change.check_size() {
+            // The receiver is still here, so this cannot fail.
+            let _ = answer.send(Outcome::Refused(refusal));
+            return outcome;
+        }
+        let request = self.request();
+        let command = Some(change.encode(request));
+        let shared = match &change {
+            Change::DeclareStore { vhost, .. } => Some(Shared::Store(vhost.clone())),
+            Change::DeclareQueue(queue) if queue.exclusive_owner == Some(self.node_incarnation.inbox_owner()) => {
+                Some(Shared::Inbox(queue.vhost.clone()))
+            }
+            _ => None,
+        };
+        // The mailbox bound can be ignored: each channel, admin call and queue leader waits for its answer.
+        self.actor.force_send(Submit {
+            request,
+            command,
+            answer: Some(answer),
+            is_topology: change.is_topology(),
+            shared,
+        });
+        outcome
+    }
+
+    /// Like [`MetadataClient::ask`] for what this node's view has already, without a log entry. A request that finds its
+    /// queue or binding there must not be answered before the request that has made it.
+    pub fn put_in_force(&self) -> oneshot::Receiver<Outcome> {
+        let (answer, outcome) = oneshot::channel();
+        let (request, answer) = (self.request(), Some(answer));
+        // The mailbox bound can be ignored: each channel waits for its answer.
+        self.actor.force_send(Submit { request, command: None, answer, is_topology: true, shared: None });
+        outcome
+    }
+
+    /// Submits a change without waiting for its outcome. For changes that are submitted again if they get lost.
+    pub fn submit_later(&self, change: Change) {
+        let request = self.request();
+        let command = Some(change.encode(request));
+        // The mailbox bound can be ignored: these changes follow from node and queue events, not from client traffic.
+        self.actor.force_send(Submit {
+            request,
+            command,
+            answer: None,
+            is_topology: change.is_topology(),
+            shared: None,
+        });
+    }
+
+    /// Submits the deletion of a queue.
+    pub fn remove_queue(&self, group: GroupId) {
+        self.submit_later(Change::DeleteQueue { group });
+    }
+}

@@ -1,0 +1,113 @@
+//! Prometheus metrics of what can make a client wait. They count for the whole process. Those of the log and the peer
+//! links are in [`warren_cluster::metrics`].
+
+use std::sync::LazyLock;
+
+use prometheus::{CounterVec, IntCounter, IntGauge, IntGaugeVec, Opts, TextEncoder};
+use warren_cluster::metrics::{Times, register};
+
+pub static METRICS: LazyLock<Metrics> = LazyLock::new(Metrics::new);
+
+/// The metrics. Each has its help text where it is created.
+pub struct Metrics {
+    pub confirm: Times,
+    pub handover: Times,
+    pub(crate) budget_used: IntGaugeVec,
+    pub(crate) budget_limit: IntGaugeVec,
+    pub held_connections: IntGaugeVec,
+    pub held_seconds: CounterVec,
+    pub resent_batches: IntCounter,
+    pub discarded_batches: IntCounter,
+    dropped_messages: IntCounter,
+    slow_subscribers: IntCounter,
+    pub rewritten_bytes: IntCounter,
+    pub(crate) mailbox_full: IntCounter,
+    pub throttled_proposals: IntCounter,
+    pub early_deliveries: IntCounter,
+    pub(crate) ended_turns: IntCounter,
+    pub lost_entries: IntCounter,
+    pub lost_messages: IntCounter,
+    pub truncated_queues: IntCounter,
+    pub crashed_replicas: IntGauge,
+}
+
+impl Metrics {
+    fn new() -> Self {
+        let counter = |name, help| register(IntCounter::new(name, help));
+        let gauges = |name, help, label| register(IntGaugeVec::new(Opts::new(name, help), &[label]));
+        let held_seconds = Opts::new("warren_held_seconds_total", "Time for which connections were not read");
+        Self {
+            confirm: Times::new(
+                "warren_confirm_seconds",
+                "Time from reading a publish to its confirm, for the oldest publish that each answer of a queue confirms",
+            ),
+            handover: Times::new(
+                "warren_handover_seconds",
+                "Time for which a new leader has delivered nothing, to find the holders of early deliveries",
+            ),
+            budget_used: gauges("warren_budget_used_bytes", "Memory that is used of a budget", "budget"),
+            budget_limit: gauges("warren_budget_limit_bytes", "The size of a budget", "budget"),
+            held_connections: gauges("warren_held_connections", "Connections that are not read", "reason"),
+            held_seconds: register(CounterVec::new(held_seconds, &["reason"])),
+            resent_batches: counter(
+                "warren_resent_batches_total",
+                "Batches that reached a leader again while it was still storing them",
+            ),
+            discarded_batches: counter(
+                "warren_discarded_batches_total",
+                "Unconfirmed batches of ended sessions that a leader over its budget has discarded",
+            ),
+            dropped_messages: counter(
+                "warren_mqtt_dropped_messages_total",
+                "Messages with QoS 0 that a clean session's client was too slow for",
+            ),
+            slow_subscribers: counter(
+                "warren_mqtt_slow_subscribers_total",
+                "Clean sessions that were ended, because their clients were too slow for messages with QoS 1 or 2",
+            ),
+            rewritten_bytes: counter(
+                "warren_mqtt_rewritten_bytes_total",
+                "Wills and retained messages that were written again, to free their old log entries",
+            ),
+            mailbox_full: counter("warren_mailbox_full_total", "Messages for which a queue's mailbox had no room"),
+            throttled_proposals: counter(
+                "warren_dead_letter_throttles_total",
+                "Times that a leader limited publishes, because its dead letters piled up",
+            ),
+            early_deliveries: counter(
+                "warren_early_deliveries_total",
+                "Deliveries that did not wait for the commit of what had caused them",
+            ),
+            ended_turns: counter(
+                "warren_ended_turns_total",
+                "Times that a busy queue made way for others on its thread",
+            ),
+            lost_entries: counter("warren_lost_entries_total", "Log entries of which no replica had an intact copy"),
+            lost_messages: counter(
+                "warren_lost_messages_total",
+                "Messages in the lost log entries, where their number is known",
+            ),
+            truncated_queues: counter(
+                "warren_truncated_queues_total",
+                "Queues whose only replica has gone on with a store that may have forgotten messages",
+            ),
+            crashed_replicas: register(IntGauge::new(
+                "warren_crashed_replicas",
+                "Replicas on this node that have crashed and stay down",
+            )),
+        }
+    }
+}
+
+/// Counts a message that a clean MQTT session's client is too slow for. Either it is dropped, or the session ends.
+pub fn count_slow_subscriber(ends_session: bool) {
+    if ends_session { METRICS.slow_subscribers.inc() } else { METRICS.dropped_messages.inc() }
+}
+
+/// All of the process's `warren_*` metrics, in Prometheus' text format.
+pub fn text() -> String {
+    LazyLock::force(&METRICS);
+    LazyLock::force(&warren_cluster::metrics::METRICS);
+    let text = TextEncoder::new().encode_to_string(&prometheus::gather());
+    text.expect("gathered metrics have names and series")
+}

@@ -1,0 +1,156 @@
+//! This node's statistics, for the HTTP API and for Prometheus.
+//!
+//! ```text
+//! connection's actor: SessionTally ──SessionReport──┐
+//!                                                   ├──▶ Statistics: sums, rates, history ──▶ HTTP API, metrics
+//! queue's actor: QueueMachine ───────QueueReport────┘
+//! ```
+//!
+//! Each actor counts in its own plain integers. While active, it reports them about once a second, and each report
+//! updates the totals incrementally. So reading totals neither waits for an actor nor iterates over queues, and listing
+//! all queues only reads a table.
+//!
+//! A node covers the queues that it leads and the connections that it serves. The HTTP API queries all nodes and sums
+//! their rows, see [`RowKind`]; Prometheus does its own aggregation. A queue without a leader is covered by the node
+//! with its best replica, the *stand-in*.
+
+use std::net::IpAddr;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use warren_machines::metadata::{Catalog, View};
+use warren_proto::record::SessionId;
+
+use self::clients::Clients;
+pub use self::clients::{LoginSource, ProtocolTotals};
+pub use self::figures::*;
+use self::history::TimeSeries;
+pub use self::history::{Clock, Reading, Span, Spans};
+pub use self::items::{Item, Items};
+use self::queues::Queues;
+pub use self::queues::Reporter;
+pub use self::queues::{QueueReport, Turnover};
+pub use self::rows::{ExchangeFigures, QueueFigures, RowKind, Sums};
+pub use self::session::{ChannelTally, RoutingOutcome, SessionTally};
+pub use self::session::{SIZES, SessionReport};
+use crate::alarms::Alarms;
+
+mod clients;
+mod figures;
+mod history;
+mod items;
+mod queues;
+mod rows;
+mod session;
+
+/// The protocol of the HTTP API in counts of logins.
+pub const HTTP: &str = "http";
+
+/// This node's client and queue statistics.
+#[derive(Debug, Default)]
+pub struct Statistics {
+    clients: Mutex<Clients>,
+    queues: Mutex<Queues>,
+    host: Mutex<TimeSeries<Host>>,
+    /// The tick of the last sample; see [`Clock`].
+    tick: AtomicU64,
+    interval_ms: AtomicU64,
+}
+
+impl Statistics {
+    fn clients(&self) -> MutexGuard<'_, Clients> {
+        self.clients.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn queues(&self) -> MutexGuard<'_, Queues> {
+        self.queues.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn host(&self) -> MutexGuard<'_, TimeSeries<Host>> {
+        self.host.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn clock(&self) -> Clock {
+        Clock { tick: self.tick.load(Ordering::Relaxed), interval_ms: self.interval_ms.load(Ordering::Relaxed).max(1) }
+    }
+
+    /// Lists a protocol before it has had clients.
+    pub fn add_protocol(&self, label: &'static str) {
+        self.clients().protocols.entry(label).or_default();
+    }
+
+    /// The label and the totals of each protocol that this node serves.
+    pub fn protocols(&self) -> Vec<(&'static str, ProtocolTotals)> {
+        self.clients().protocols.clone().into_iter().collect()
+    }
+
+    /// A client has connected from `address`.
+    pub fn connection_opened(&self, session: SessionId, address: IpAddr) {
+        self.clients().connections.entry(session.id).or_default().address = address.to_string();
+    }
+
+    /// Applies a connection's report.
+    pub fn report(&self, session: SessionId, report: SessionReport) {
+        self.clients().report(session.id, report);
+    }
+
+    /// Removes a closed connection. Call this after its final report.
+    pub fn connection_closed(&self, session: SessionId) {
+        self.clients().close(session.id);
+    }
+
+    /// Counts a login attempt on the HTTP API.
+    pub fn http_login(&self, address: IpAddr, user: &str, succeeded: bool) {
+        let source = LoginSource { protocol: HTTP.into(), address: address.to_string(), user: user.to_owned() };
+        self.clients().count_logins(source, &Logins { failed: (!succeeded).into(), succeeded: succeeded.into() });
+    }
+
+    /// Resets the login counters.
+    pub fn reset_login_counts(&self) {
+        self.clients().logins.clear();
+    }
+
+    /// Adds a sample of the client, queue and host statistics to their histories.
+    pub fn sample(&self, clock: Clock, host: Host, catalog: &Catalog) {
+        let tick = clock.tick;
+        self.clients().sample(tick, catalog);
+        self.queues().sample(tick, catalog);
+        let mut track = self.host();
+        track.now = host;
+        track.sample(tick);
+        drop(track);
+        self.interval_ms.store(clock.interval_ms, Ordering::Relaxed);
+        self.tick.store(tick, Ordering::Relaxed);
+    }
+}
+
+/// Takes samples on this thread for as long as the node lives.
+pub fn start_sampling(statistics: Arc<Statistics>, alarms: Arc<Alarms>, view: View, interval: Duration) {
+    actix::spawn(watch(statistics, alarms, view, interval));
+}
+
+async fn watch(statistics: Arc<Statistics>, alarms: Arc<Alarms>, view: View, interval: Duration) {
+    let interval_ms = interval.as_millis() as u64;
+    loop {
+        let now_ms = crate::clock::wall_ms();
+        // Align to the wall clock, so that all nodes sample at the same time.
+        tokio::time::sleep(Duration::from_millis(interval_ms - now_ms % interval_ms)).await;
+        let clock = Clock::at(crate::clock::wall_ms(), interval_ms);
+        if clock == statistics.clock() {
+            continue;
+        }
+        let (usage, _) = alarms.usage();
+        let host = Host {
+            mem_used: usage.memory.unwrap_or_default(),
+            disk_free: usage.disk_free.unwrap_or_default(),
+            fd_used: warren_host::resources::descriptors().0,
+            sockets_used: statistics.clients().connections.len() as u64,
+            proc_used: warren_host::resources::load().threads,
+        };
+        statistics.sample(clock, host, &view.catalog());
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,88 @@
+//! A channel's message counts, itemized by exchange and queue.
+//!
+//! A channel collects [`Items`] between reports, and the node adds them to its own. Both are bounded: beyond the
+//! limit, new combinations are not itemized. Totals are counted elsewhere and are always complete.
+
+use rustc_hash::FxHashMap;
+use serde::{Deserialize, Serialize};
+use warren_cluster::GroupId;
+use warren_machines::metadata::Catalog;
+use warren_model::name::ExchangeName;
+
+use super::figures::{Figures as _, Messages};
+
+/// The number of entries in all [`Items`] that share the limit `MAX`.
+#[derive(Debug, Default)]
+pub(super) struct Quota<const MAX: usize>(usize);
+
+/// Limits the per-exchange and per-queue counters of one connection between two reports.
+pub(super) type SessionQuota = Quota<4_096>;
+/// Limits the per-exchange and per-queue counters of a node.
+pub(super) type NodeQuota = Quota<100_000>;
+
+impl<const MAX: usize> Quota<MAX> {
+    /// Returns the entries of `items` to the quota. The caller then drops `items`.
+    pub(super) fn release(&mut self, items: &Items) {
+        self.0 = self.0.saturating_sub(items.0.len());
+    }
+}
+
+/// The exchange, route or queue that a set of message counters belongs to.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub enum Item {
+    /// Publishes to an exchange, and their outcomes.
+    Exchange(ExchangeName),
+    /// Publishes to an exchange that were routed to a queue.
+    Route(ExchangeName, GroupId),
+    /// Deliveries, gets and acks of a queue.
+    Queue(GroupId),
+}
+
+impl Item {
+    /// Whether the exchange and queue that this item names exist, and the queue is not hidden.
+    pub fn is_visible(&self, vhost: &str, catalog: &Catalog) -> bool {
+        let has_exchange = |name: &str| name.is_empty() || catalog.exchange(vhost, name).is_some();
+        let has_queue = |group| catalog.queue_by_group(group).is_some_and(|queue| !queue.is_hidden());
+        match self {
+            Self::Exchange(name) => has_exchange(name.as_str()),
+            Self::Route(name, group) => has_queue(*group) && has_exchange(name.as_str()),
+            Self::Queue(group) => has_queue(*group),
+        }
+    }
+}
+
+/// Message counters by exchange, route and queue, without history.
+#[derive(Clone, Debug, Default)]
+pub struct Items(FxHashMap<Item, Messages>);
+
+impl Items {
+    pub fn iter(&self) -> impl Iterator<Item = (&Item, &Messages)> {
+        self.0.iter()
+    }
+
+    /// Adds to the message counters of an exchange, route or queue. One that has no counters yet is skipped if `MAX`
+    /// others are tracked already.
+    pub(super) fn count<const MAX: usize>(&mut self, item: &Item, counted: &Messages, quota: &mut Quota<MAX>) {
+        if let Some(known) = self.0.get_mut(item) {
+            known.add(counted);
+        } else if quota.0 < MAX && *counted != Messages::default() {
+            quota.0 += 1;
+            self.0.insert(item.clone(), *counted);
+        }
+    }
+
+    /// Adds the [`Item::Route`] entries of `other`.
+    pub(super) fn count_routes<const MAX: usize>(&mut self, other: &Self, quota: &mut Quota<MAX>) {
+        for (item, counted) in other.iter().filter(|(item, _)| matches!(item, Item::Route(..))) {
+            self.count(item, counted, quota);
+        }
+    }
+
+    /// Drops the entries of deleted exchanges and of deleted or hidden queues.
+    pub(super) fn prune(&mut self, vhost: &str, catalog: &Catalog, quota: &mut NodeQuota) {
+        quota.release(self);
+        self.0.retain(|item, _| item.is_visible(vhost, catalog));
+        self.0.shrink_to(2 * self.0.len());
+        quota.0 += self.0.len();
+    }
+}

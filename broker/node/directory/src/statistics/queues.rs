@@ -1,0 +1,269 @@
+//! Statistics of the queues that this node leads, per queue and in total.
+//!
+//! A replica without a leader reports too. The totals include it once it is chosen as the queue's stand-in.
+
+use std::sync::Arc;
+
+use rustc_hash::{FxHashMap, FxHashSet};
+use warren_cluster::GroupId;
+use warren_cluster::group::Status;
+use warren_machines::metadata::arguments::DeadLetterStrategy;
+use warren_machines::metadata::{Catalog, Queue};
+use warren_machines::queue::machine::Balance;
+use warren_model::name::VhostName;
+use warren_proto::record::Exit;
+
+use super::Statistics;
+use super::figures::{DeadLettered, Disk, Figures, Lengths, Messages, QueueGauges};
+use super::history::TimeSeries;
+use super::session::Pace;
+
+/// The statistics that a queue's leader reports, or a replica that has no leader.
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
+pub struct QueueReport {
+    /// The queue's message counters since this replica started.
+    pub messages: Messages,
+    pub lengths: Lengths,
+    pub gauges: QueueGauges,
+    pub balance: Balance,
+    /// Dead letters by reason, since this replica started.
+    pub dead_lettered: DeadLettered,
+    /// `None` without a dead-letter exchange.
+    pub strategy: Option<DeadLetterStrategy>,
+    /// Messages read from and written to disk since this replica started.
+    pub disk: Disk,
+    /// Consumer utilisation, 0 to 1.
+    pub utilisation: f64,
+    /// The `timestamp` property of the head message, if it has one.
+    pub head_timestamp: Option<u64>,
+    /// The size of the batches that the leader has accepted and not applied yet.
+    pub unapplied_bytes: u64,
+    /// How many log entries the replica that is furthest behind lacks.
+    pub replica_lag: u64,
+    /// The status of the Raft group; `None` for a transient queue.
+    pub raft: Option<Status>,
+}
+
+/// The counters of the queues' balances, each counted while this node leads its queue. They never decrease.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Turnover {
+    pub taken_in: u64,
+    /// In the order of [`Exit::ALL`].
+    pub gone: [u64; Exit::ALL.len()],
+}
+
+impl Turnover {
+    fn advance(&mut self, old: &Balance, new: &Balance) {
+        self.taken_in += new.taken_in.saturating_sub(old.taken_in);
+        new.gone.iter().for_each(|(exit, count)| self.gone[exit as usize] += count.saturating_sub(old.gone[exit]));
+    }
+}
+
+impl QueueReport {
+    /// Whether the report comes from the queue's leader.
+    pub fn leads(&self) -> bool {
+        self.gauges.stand_ins == 0
+    }
+}
+
+/// Statistics of the queues that this node leads.
+#[derive(Debug, Default)]
+pub(super) struct Queues {
+    pub(super) queues: FxHashMap<GroupId, QueueState>,
+    pub(super) vhosts: FxHashMap<VhostName, (TimeSeries<Lengths>, QueueGauges)>,
+    /// Those of `queues` that have no leader.
+    pub(super) leaderless: FxHashSet<GroupId>,
+    pub(super) lengths: TimeSeries<Lengths>,
+    pub(super) gauges: QueueGauges,
+    /// Message totals since the node started, counting each queue only while this node leads it. Never decreases.
+    pub(super) messages: Messages,
+    /// Disk reads and writes since the node started, counting each queue only while this node leads it.
+    pub(super) disk: Disk,
+    /// Dead letters since the node started, indexed by queue type and dead-letter strategy.
+    pub(super) dead_lettered: [[DeadLettered; 3]; 3],
+    pub(super) turnover: Turnover,
+}
+
+#[derive(Debug)]
+pub(super) struct QueueState {
+    pub(super) queue: Arc<Queue>,
+    /// When this node became the queue's leader.
+    pub(super) since_ms: u64,
+    pub(super) messages: TimeSeries<Messages>,
+    pub(super) lengths: TimeSeries<Lengths>,
+    pub(super) last: QueueReport,
+    /// Whether this node reports for the queue, as its leader or its stand-in.
+    pub(super) is_chosen: bool,
+}
+
+impl QueueState {
+    /// What the queue adds to the node's totals.
+    fn share(&self) -> (Lengths, QueueGauges) {
+        if self.is_chosen && !self.queue.is_hidden() {
+            (self.last.lengths, self.last.gauges)
+        } else {
+            Default::default()
+        }
+    }
+}
+
+/// Of the hidden queues, only those report whose messages are on their way to clients' queues.
+fn reports(queue: &Queue) -> bool {
+    !queue.is_hidden() || queue.is_delay() || queue.is_ended()
+}
+
+/// The index of the queue's dead-letter strategy in [`Queues::dead_lettered`].
+fn strategy(report: &QueueReport) -> usize {
+    match report.strategy {
+        None => 0,
+        Some(DeadLetterStrategy::AtMostOnce) => 1,
+        Some(DeadLetterStrategy::AtLeastOnce) => 2,
+    }
+}
+
+impl Queues {
+    pub(super) fn report(&mut self, queue: &Arc<Queue>, report: QueueReport) {
+        let state = self.queues.entry(queue.group).or_insert_with(|| {
+            // Counts from before this replica became the leader are the baseline, not a change. A transient queue has
+            // had no other leader, so its baseline is zero.
+            let before = report.raft.map(|_| report).unwrap_or_default();
+            QueueState {
+                queue: queue.clone(),
+                since_ms: crate::clock::wall_ms(),
+                messages: TimeSeries::starting_at(before.messages),
+                lengths: TimeSeries::starting_at(before.lengths),
+                last: before,
+                is_chosen: false,
+            }
+        });
+        if report.leads() {
+            self.turnover.advance(&state.last.balance, &report.balance);
+        } else {
+            self.leaderless.insert(queue.group);
+        }
+        // A message that leaves a delayed exchange is no dead letter to its users.
+        if report.leads() && !queue.is_delay() {
+            self.messages.replace(&state.last.messages, &report.messages);
+            self.disk.replace(&state.last.disk, &report.disk);
+            self.dead_lettered[queue.kind as usize][strategy(&report)]
+                .replace(&state.last.dead_lettered, &report.dead_lettered);
+        }
+        self.update(queue.group, |state| {
+            state.queue = queue.clone();
+            state.messages.now = report.messages;
+            state.lengths.now = report.lengths;
+            state.last = report;
+            state.is_chosen |= report.leads();
+        });
+    }
+
+    /// Changes a queue's state, and the totals with it.
+    fn update(&mut self, group: GroupId, change: impl FnOnce(&mut QueueState)) {
+        let Some(state) = self.queues.get_mut(&group) else { return };
+        let old = state.share();
+        change(state);
+        let (new, vhost) = (state.share(), self.vhosts.entry(state.queue.vhost.clone()).or_default());
+        for (lengths, gauges) in [(&mut self.lengths, &mut self.gauges), (&mut vhost.0, &mut vhost.1)] {
+            lengths.now.replace(&old.0, &new.0);
+            gauges.replace(&old.1, &new.1);
+        }
+    }
+
+    fn forget(&mut self, group: GroupId) {
+        self.update(group, |state| state.is_chosen = false);
+        self.queues.remove(&group);
+        self.leaderless.remove(&group);
+    }
+
+    pub(super) fn sample(&mut self, tick: u64, catalog: &Catalog) {
+        self.lengths.sample(tick);
+        for queue in self.queues.values_mut() {
+            queue.messages.sample(tick);
+            queue.lengths.sample(tick);
+        }
+        self.vhosts.retain(|name, (lengths, _)| {
+            lengths.sample(tick);
+            catalog.vhost(name).is_some()
+        });
+    }
+}
+
+impl Statistics {
+    /// The queues whose replica on this node has reported that it has no leader.
+    pub fn leaderless(&self) -> Vec<GroupId> {
+        self.queues().leaderless.iter().copied().collect()
+    }
+
+    /// Says whether this node's replica is the stand-in of a queue, unless that has got a leader meanwhile.
+    pub fn choose(&self, group: GroupId, is_chosen: bool) {
+        self.queues().update(group, |state| state.is_chosen = is_chosen || state.last.leads());
+    }
+}
+
+/// Reports a queue's statistics while its replica is the leader, or has none.
+pub struct Reporter {
+    statistics: Arc<Statistics>,
+    pace: Pace,
+    last: Option<QueueReport>,
+}
+
+impl Reporter {
+    pub fn new(statistics: Arc<Statistics>) -> Self {
+        Self { statistics, pace: Pace::default(), last: None }
+    }
+
+    /// Reports the statistics if a report is due and they have changed. The leader calls this after any activity.
+    #[inline]
+    pub fn note(&mut self, queue: &Arc<Queue>, now_ms: u64, report: impl FnOnce() -> QueueReport) {
+        if self.pace.is_due(now_ms) && reports(queue) {
+            let report = report();
+            if self.last.as_ref() != Some(&report) || queue.is_ended() {
+                self.last = Some(report);
+                self.statistics.queues().report(queue, report);
+            }
+        }
+    }
+
+    /// Reports what a replica without a leader knows. If it `is_alone`, no other one can be a better stand-in.
+    pub fn offer(&mut self, queue: &Arc<Queue>, mut report: QueueReport, is_alone: bool) {
+        report.gauges.stand_ins = 1;
+        if reports(queue) && (self.last.replace(report) != Some(report) || queue.is_ended()) {
+            let mut queues = self.statistics.queues();
+            queues.report(queue, report);
+            queues.update(queue.group, |state| state.is_chosen |= is_alone);
+        }
+    }
+
+    /// Makes the next report due at once, because the queue ends.
+    pub fn hurry(&mut self) {
+        self.pace = Pace::default();
+    }
+
+    /// When to call [`Reporter::note`] again if the queue stays idle.
+    pub fn next_check_ms(&self) -> Option<u64> {
+        self.pace.next_check_ms()
+    }
+
+    /// Removes the queue's statistics when this replica's role or leader changes.
+    pub fn step_down(&mut self, group: GroupId) {
+        self.pace = Pace::default();
+        if self.last.take().is_some() {
+            self.statistics.queues().forget(group);
+        }
+    }
+
+    /// Counts the creation of a queue. Called by its first leader.
+    pub fn created(&self, queue: &Queue) {
+        self.statistics.clients().all.churn.now.queue_created += u64::from(!queue.is_hidden());
+    }
+
+    /// Counts the deletion of a queue if this replica is its leader, and removes its statistics.
+    pub fn deleted(&mut self, queue: &Queue) {
+        if let Some(last) = self.last.filter(QueueReport::leads) {
+            self.statistics.clients().all.churn.now.queue_deleted += u64::from(!queue.is_delay());
+            // The metadata can remove a queue without a word to its machine.
+            self.statistics.queues().turnover.gone[Exit::Deleted as usize] += last.lengths.messages;
+        }
+        self.step_down(queue.group);
+    }
+}

@@ -1,0 +1,187 @@
+//! A stream that reports when a client's socket can be read. It can be paused to slow the client down, and is fair to
+//! other connections of the thread.
+
+use std::cell::{Cell, RefCell};
+use std::pin::Pin;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::task::{Context, Poll, Waker, ready};
+
+use futures_util::Stream;
+use futures_util::future::LocalBoxFuture;
+use tokio::net::TcpStream;
+use warren_directory::fairness::yield_fairly;
+use warren_session::session::catch_up::BUSY_TURN;
+
+/// Pauses and resumes the reading of a socket.
+#[derive(Debug, Default)]
+pub(super) struct Gate {
+    state: Cell<State>,
+    /// The connection has unfinished work, so it needs a turn even if the socket has no input.
+    has_work: Cell<bool>,
+    /// The connection read so much in its last turn that it must wait in line with the other busy connections.
+    is_busy: Cell<bool>,
+    waker: RefCell<Option<Waker>>,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum State {
+    #[default]
+    Open,
+    Paused,
+    Ended,
+}
+
+impl Gate {
+    /// Resumes or pauses the reading.
+    pub(super) fn set_open(&self, open: bool) {
+        if self.state.get() != State::Ended {
+            self.set(if open { State::Open } else { State::Paused });
+        }
+    }
+
+    /// Sets whether the connection needs another turn without new input. Other connections get their turns first.
+    pub(super) fn set_has_work(&self, has_work: bool) {
+        if self.has_work.replace(has_work) != has_work
+            && let Some(waker) = self.waker.take()
+        {
+            waker.wake();
+        }
+    }
+
+    /// Sets whether the connection's next turn has to wait in line with those of other busy connections.
+    pub(super) fn set_busy(&self, is_busy: bool) {
+        self.is_busy.set(is_busy);
+    }
+
+    /// Ends the stream, which releases the socket.
+    pub(super) fn end(&self) {
+        self.set(State::Ended);
+    }
+
+    fn set(&self, state: State) {
+        if self.state.replace(state) != state
+            && let Some(waker) = self.waker.take()
+        {
+            waker.wake();
+        }
+    }
+}
+
+/// Yields an item whenever the socket may have input or the connection has unfinished work.
+pub(super) struct Readiness {
+    socket: Rc<TcpStream>,
+    gate: Rc<Gate>,
+    /// Whether the last poll returned an item.
+    yielded: bool,
+    /// Completes when the next item may be returned.
+    next_turn: Option<LocalBoxFuture<'static, ()>>,
+}
+
+/// Lets the other tasks of the thread run. A busy connection first waits for those that were busy before it.
+async fn wait_for_turn(is_busy: bool) {
+    let busy_turn = BUSY_TURN.with(Arc::clone);
+    let _permit = if is_busy { busy_turn.acquire().await.ok() } else { None };
+    yield_fairly().await;
+}
+
+impl Readiness {
+    pub(super) fn new(socket: Rc<TcpStream>, gate: Rc<Gate>) -> Self {
+        Self { socket, gate, yielded: false, next_turn: None }
+    }
+}
+
+impl Stream for Readiness {
+    type Item = ();
+
+    fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<()>> {
+        let has_work = self.gate.has_work.get();
+        match self.gate.state.get() {
+            State::Open => {}
+            State::Paused if has_work => {}
+            State::Paused => {
+                // A paused connection gives up its place in the line of busy connections, or it would block those
+                // behind it.
+                self.next_turn = None;
+                self.gate.waker.replace(Some(context.waker().clone()));
+                return Poll::Pending;
+            }
+            State::Ended => return Poll::Ready(None),
+        }
+        if self.next_turn.is_none() {
+            // A socket error counts as readiness here, because the next read reports it.
+            if !has_work && self.socket.poll_read_ready(context).is_pending() {
+                self.yielded = false;
+                self.gate.waker.replace(Some(context.waker().clone()));
+                return Poll::Pending;
+            }
+            let is_busy = has_work || self.gate.is_busy.get();
+            if self.yielded || is_busy {
+                self.next_turn = Some(Box::pin(wait_for_turn(is_busy)));
+            }
+        }
+        if let Some(next_turn) = &mut self.next_turn {
+            ready!(next_turn.as_mut().poll(context));
+            self.next_turn = None;
+        }
+        self.yielded = true;
+        Poll::Ready(Some(()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::rc::Rc;
+
+    use futures_util::StreamExt as _;
+    use tokio::net::{TcpListener, TcpStream};
+    use tokio::task::{LocalSet, spawn_local};
+
+    use super::*;
+
+    async fn pair() -> (TcpStream, Rc<TcpStream>) {
+        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
+        let address = listener.local_addr().expect("a bound address");
+        let (client, accepted) = tokio::join!(TcpStream::connect(address), listener.accept());
+        (client.expect("connected"), Rc::new(accepted.expect("accepted").0))
+    }
+
+    /// Many clients always have more input, and another one sends single bytes that have to be read in time.
+    #[tokio::test]
+    async fn a_quiet_client_gets_a_turn_between_those_of_clients_that_never_stop_sending() {
+        const ROUNDS: u64 = 200;
+        let set = LocalSet::new();
+        let turns = set.run_until(async {
+            let turns = Rc::new(Cell::new(0_u64));
+            for _ in 0..20 {
+                let (endless, socket) = pair().await;
+                endless.writable().await.expect("a new socket");
+                endless.try_write(b"more").expect("room for it");
+                let (counter, gate) = (turns.clone(), Rc::new(Gate::default()));
+                gate.set_busy(true);
+                spawn_local(async move {
+                    let mut ready = Readiness::new(socket, gate);
+                    while ready.next().await.is_some() {
+                        counter.set(counter.get() + 1);
+                    }
+                    drop(endless);
+                });
+            }
+            let (other, socket) = pair().await;
+            other.writable().await.expect("a new socket");
+            let mut ready = Readiness::new(socket.clone(), Rc::default());
+            turns.set(0);
+            for _ in 0..ROUNDS {
+                other.try_write(b"x").expect("room for a byte");
+                while socket.try_read(&mut [0; 2]).is_err() {
+                    ready.next().await.expect("the gate is open");
+                }
+                // Read the socket until it is empty: only then does the runtime wait for it again.
+                assert!(socket.try_read(&mut [0; 2]).is_err());
+            }
+            turns.get()
+        });
+        let turns = turns.await;
+        assert!(turns <= 3 * ROUNDS, "{turns} turns of the busy clients while the other one had {ROUNDS}");
+    }
+}

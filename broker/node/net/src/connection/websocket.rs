@@ -1,0 +1,317 @@
+//! WebSocket (RFC 6455) as a [`Layer`], without extensions.
+//!
+//! The payloads of binary frames are one byte stream. They pass as they arrive, so the layer holds at most the client's
+//! HTTP request, the start of one frame and one pong. An idle connection has no buffer.
+
+use std::cell::RefCell;
+use std::io::{self, IoSlice};
+use std::sync::Arc;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use bytes::BytesMut;
+use warren_session::session::Session;
+use warren_session::session::describe::ConnectionInfo;
+
+use super::layer::{EMPTY_READS_MAX, Layer, NewLayer, SLICES, Stack};
+
+/// Size of one read from below, and the most that one outgoing frame has with its header. TLS encrypts as much at a time.
+const PART_LEN: usize = 64 << 10;
+/// Limits for the HTTP request. A browser's cookies are most of it.
+const REQUEST_LEN_MAX: usize = 16 << 10;
+const HEADERS_MAX: usize = 100;
+/// The longest payload of a control frame, and of any frame with the shortest header.
+const SHORT_LEN_MAX: usize = 125;
+
+/// The bits of a frame's first byte.
+const FINAL: u8 = 0x80;
+const CONTINUATION: u8 = 0;
+const TEXT: u8 = 1;
+const BINARY: u8 = 2;
+const CLOSE: u8 = 8;
+const PING: u8 = 9;
+const PONG: u8 = 10;
+
+/// The status codes of a close frame.
+const NORMAL: u16 = 1000;
+const PROTOCOL_ERROR: u16 = 1002;
+const UNSUPPORTED_DATA: u16 = 1003;
+
+thread_local! {
+    /// Buffer for input. Shared by all connections of a thread, since it is only used during one read.
+    static RECEIVED: RefCell<BytesMut> = RefCell::default();
+}
+
+/// Which requests a listener upgrades.
+pub struct Settings {
+    /// Without a trailing slash.
+    pub path: String,
+    /// Sites whose pages may connect; empty: all. Clients other than browsers name no origin, and are not restricted.
+    pub origins: Vec<String>,
+    /// The client must offer one of these.
+    pub subprotocols: &'static [&'static str],
+}
+
+/// The layer for a listener with these settings.
+pub fn layer(settings: Settings) -> NewLayer {
+    let settings = Arc::new(settings);
+    Box::new(move || Ok(Box::new(WebSocket { settings: Some(Arc::clone(&settings)), ..WebSocket::default() })))
+}
+
+#[derive(Default)]
+struct WebSocket {
+    /// `None` once the connection is upgraded.
+    settings: Option<Arc<Settings>>,
+    /// An incomplete request, frame header or control frame.
+    held: Vec<u8>,
+    /// How much of the current data frame's payload has yet to arrive, and the mask from its next byte on.
+    unread_len: u64,
+    mask: [u8; 4],
+    /// The last data frame was not the final one of its message.
+    is_fragmented: bool,
+    /// The payload of the latest ping that has no answer yet. Earlier ones need none.
+    ping: Option<Vec<u8>>,
+    /// The response, a pong, or a frame's header. It is written before `unwritten_len` bytes of the output.
+    unsent: Vec<u8>,
+    unwritten_len: usize,
+    /// Set when the input has ended: the status for the close frame.
+    end: Option<u16>,
+    /// What the client did wrong, until it is logged.
+    fault: Option<&'static str>,
+}
+
+/// An HTTP status, and the reason for the log.
+type Refused = (&'static str, &'static str);
+/// The status of a close frame, and the reason for the log.
+type Fault = (u16, &'static str);
+
+impl Layer for WebSocket {
+    fn read(&mut self, mut below: Stack<'_>, input: &mut BytesMut) -> io::Result<usize> {
+        let before = input.len();
+        for _ in 0..EMPTY_READS_MAX {
+            if self.end.is_some() {
+                return Ok(0);
+            }
+            RECEIVED.with_borrow_mut(|received| {
+                received.clear();
+                match below.read(received, PART_LEN, PART_LEN)? {
+                    0 => self.end = Some(NORMAL),
+                    _ => self.receive(received, input),
+                }
+                io::Result::Ok(())
+            })?;
+            if input.len() > before {
+                return Ok(input.len() - before);
+            }
+        }
+        // The socket may have more input, which is read in the next turn.
+        Err(io::ErrorKind::WouldBlock.into())
+    }
+
+    fn write(&mut self, mut below: Stack<'_>, output: &[IoSlice<'_>]) -> io::Result<usize> {
+        loop {
+            if self.unwritten_len == 0 && self.unsent.is_empty() && self.settings.is_none() {
+                if let Some(payload) = self.ping.take() {
+                    self.send_control(PONG, &payload);
+                }
+                self.unwritten_len = output.iter().map(|slice| slice.len()).sum::<usize>().min(PART_LEN - 4);
+                match self.unwritten_len {
+                    0 => {}
+                    len @ ..=SHORT_LEN_MAX => self.unsent.extend([FINAL | BINARY, len as u8]),
+                    len => self.unsent.extend([FINAL | BINARY, 126, (len >> 8) as u8, len as u8]),
+                }
+            }
+            let mut slices = [IoSlice::new(&self.unsent); SLICES + 1];
+            let (mut count, mut left) = (usize::from(!self.unsent.is_empty()), self.unwritten_len);
+            for slice in output.iter().take(SLICES) {
+                let len = slice.len().min(left);
+                slices[count] = IoSlice::new(&slice[..len]);
+                (count, left) = (count + usize::from(len > 0), left - len);
+            }
+            let written = below.write(&slices[..count])?;
+            let own = written.min(self.unsent.len());
+            self.unsent = self.unsent[own..].to_vec();
+            self.unwritten_len -= written - own;
+            if written == 0 || written > own {
+                return Ok(written - own);
+            }
+        }
+    }
+
+    fn close(&mut self, below: Stack<'_>) {
+        // No other frame can begin in the middle of a payload.
+        if self.unwritten_len > 0 {
+            return;
+        }
+        if self.settings.is_none() {
+            self.ping = None;
+            self.send_control(CLOSE, &self.end.unwrap_or(NORMAL).to_be_bytes());
+        }
+        // A failed write is ignored: a client that no longer reads does not get the close frame.
+        let _unsent = self.write(below, &[]);
+    }
+
+    fn report(&mut self, session: &mut Session) {
+        if let Some(reason) = self.fault.take() {
+            tracing::warn!(peer = %session.endpoints().peer, reason, "a client's WebSocket failed");
+        }
+    }
+
+    fn describe(&self, connection: &mut ConnectionInfo) {
+        connection.protocol_title.insert_str(0, "Web ");
+        connection.protocol_version = connection.protocol_version.replacen('\'', "'Web ", 1);
+    }
+}
+
+impl WebSocket {
+    fn receive(&mut self, bytes: &[u8], input: &mut BytesMut) {
+        let Some(settings) = &self.settings else {
+            if let Err((status, reason)) = self.decode(bytes, input) {
+                (self.end, self.fault) = (Some(status), Some(reason));
+            }
+            return;
+        };
+        let earlier = self.held.len();
+        self.held.extend_from_slice(&bytes[..bytes.len().min(REQUEST_LEN_MAX - earlier)]);
+        match settings.answer(&self.held) {
+            Ok(None) => {}
+            Ok(Some((len, response))) => {
+                (self.settings, self.held, self.unsent) = (None, Vec::new(), response.into());
+                self.receive(&bytes[len - earlier..], input);
+            }
+            Err((status, reason)) => {
+                let headers = "connection: close\r\nsec-websocket-version: 13\r\ncontent-length: 0";
+                self.unsent = format!("HTTP/1.1 {status}\r\n{headers}\r\n\r\n").into();
+                (self.end, self.fault) = (Some(PROTOCOL_ERROR), Some(reason));
+            }
+        }
+    }
+
+    /// Appends the payloads of data frames to `input`, and acts on control frames.
+    fn decode(&mut self, mut bytes: &[u8], input: &mut BytesMut) -> Result<(), Fault> {
+        while !bytes.is_empty() && self.end.is_none() {
+            if self.unread_len == 0 {
+                let (start, rest) = bytes.split_at(bytes.len().min(start_len(&self.held)? - self.held.len()));
+                self.held.extend_from_slice(start);
+                bytes = rest;
+                if self.held.len() == start_len(&self.held)? {
+                    self.begin_frame()?;
+                    self.held.clear();
+                }
+            } else {
+                let (payload, rest) = bytes.split_at(self.unread_len.min(bytes.len() as u64) as usize);
+                input.extend_from_slice(payload);
+                let start = input.len() - payload.len();
+                unmask(&mut input[start..], self.mask);
+                self.mask.rotate_left(payload.len() % 4);
+                self.unread_len -= payload.len() as u64;
+                bytes = rest;
+            }
+        }
+        self.held.shrink_to_fit();
+        Ok(())
+    }
+
+    /// Acts on `held`, which is a data frame's header or a whole control frame.
+    fn begin_frame(&mut self) -> Result<(), Fault> {
+        let (first, short_len) = (self.held[0], self.held[1] & 0x7f);
+        let (long_len, rest) = self.held[2..].split_at_mut(long_len_size(short_len));
+        let (mask, payload) = rest.split_first_chunk_mut().expect("the header is complete");
+        unmask(payload, *mask);
+        match (first & !FINAL, first & FINAL > 0) {
+            (TEXT, _) => return Err((UNSUPPORTED_DATA, "a frame has text")),
+            (kind @ (BINARY | CONTINUATION), is_final) if (kind == CONTINUATION) == self.is_fragmented => {
+                let long = long_len.iter().map(|byte| u64::from(*byte)).reduce(|len, byte| len << 8 | byte);
+                (self.unread_len, self.mask, self.is_fragmented) =
+                    (long.unwrap_or_else(|| short_len.into()), *mask, !is_final);
+            }
+            (PING, true) => self.ping = Some(payload.to_vec()),
+            (PONG, true) => {}
+            (CLOSE, true) => self.end = Some(NORMAL),
+            _ => return Err((PROTOCOL_ERROR, "a frame has an unexpected type or flag")),
+        }
+        Ok(())
+    }
+
+    fn send_control(&mut self, kind: u8, payload: &[u8]) {
+        self.unsent.extend([FINAL | kind, payload.len() as u8].iter().chain(payload));
+    }
+}
+
+/// How many bytes of a frame must be held before it is acted on, as far as those that are `held` tell.
+fn start_len(held: &[u8]) -> Result<usize, Fault> {
+    let [first, second, ..] = *held else { return Ok(2) };
+    match (second.checked_sub(0x80), first & CLOSE > 0) {
+        (None, _) => Err((PROTOCOL_ERROR, "a frame is not masked")),
+        (Some(len), false) => Ok(2 + long_len_size(len) + 4),
+        (Some(len), true) if usize::from(len) <= SHORT_LEN_MAX => Ok(2 + 4 + usize::from(len)),
+        (Some(_), true) => Err((PROTOCOL_ERROR, "a control frame is too long")),
+    }
+}
+
+/// The size of the length that follows a header's 7-bit length.
+fn long_len_size(short_len: u8) -> usize {
+    match short_len {
+        126 => 2,
+        127 => 8,
+        _ => 0,
+    }
+}
+
+fn unmask(payload: &mut [u8], mask: [u8; 4]) {
+    let (words, rest) = payload.as_chunks_mut();
+    for word in words {
+        *word = (u32::from_ne_bytes(*word) ^ u32::from_ne_bytes(mask)).to_ne_bytes();
+    }
+    rest.iter_mut().zip(mask).for_each(|(byte, mask)| *byte ^= mask);
+}
+
+impl Settings {
+    /// The length of the request that `bytes` begin with, and the response that upgrades it. `None` if it is incomplete.
+    fn answer(&self, bytes: &[u8]) -> Result<Option<(usize, String)>, Refused> {
+        const BAD: &str = "400 Bad Request";
+        let mut headers = [httparse::EMPTY_HEADER; HEADERS_MAX];
+        let mut request = httparse::Request::new(&mut headers);
+        let len = match request.parse(bytes).map_err(|_| (BAD, "the request is not HTTP"))? {
+            httparse::Status::Complete(len) => len,
+            httparse::Status::Partial if bytes.len() < REQUEST_LEN_MAX => return Ok(None),
+            httparse::Status::Partial => {
+                return Err(("431 Request Header Fields Too Large", "the request is too long"));
+            }
+        };
+        let values = |name: &'static str| {
+            let named = request.headers.iter().filter(move |header| header.name.eq_ignore_ascii_case(name));
+            named.map(|header| str::from_utf8(header.value).unwrap_or_default())
+        };
+        let words = |name| values(name).flat_map(|value| value.split(',')).map(str::trim);
+        let has = |name, word: &str| words(name).any(|given| given.eq_ignore_ascii_case(word));
+        let is_allowed = |origin: &str| self.origins.iter().any(|own| own == "*" || own.eq_ignore_ascii_case(origin));
+
+        if request.path.and_then(|path| path.split('?').next()).map(|path| path.trim_end_matches('/'))
+            != Some(&self.path)
+        {
+            return Err(("404 Not Found", "the request has another path"));
+        }
+        let upgrades = request.method == Some("GET") && has("connection", "upgrade") && has("upgrade", "websocket");
+        let Some(key) = values("sec-websocket-key").next().filter(|_| upgrades && has("sec-websocket-version", "13"))
+        else {
+            return Err((BAD, "the request is not for version 13 of WebSocket"));
+        };
+        if !self.origins.is_empty() && !values("origin").all(is_allowed) {
+            return Err(("403 Forbidden", "the page's origin is not allowed"));
+        }
+        let Some(subprotocol) = words("sec-websocket-protocol").find(|name| self.subprotocols.contains(name)) else {
+            return Err((BAD, "the request does not offer the listener's subprotocol"));
+        };
+        let accept =
+            STANDARD.encode(openssl::sha::sha1(format!("{key}258EAFA5-E914-47DA-95CA-C5AB0DC85B11").as_bytes()));
+        let response = format!(
+            "HTTP/1.1 101 Switching Protocols\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\
+             Sec-WebSocket-Accept: {accept}\r\nSec-WebSocket-Protocol: {subprotocol}\r\n\r\n"
+        );
+        Ok(Some((len, response)))
+    }
+}
+
+#[cfg(test)]
+mod tests;

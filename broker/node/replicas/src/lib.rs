@@ -1,0 +1,5 @@
+//! The actors around the state machines, and their owner, which decides what runs on this node.
+
+pub mod node;
+pub mod queue;
+pub mod replicas;

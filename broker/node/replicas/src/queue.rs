@@ -1,0 +1,60 @@
+//! The two shells of a queue's state machine: a replica of a Raft group, and a transient queue without a log.
+
+use warren_directory::fairness::Turn;
+use warren_machines::metadata::Queue;
+use warren_machines::metadata::arguments::Arguments;
+use warren_machines::queue::machine::{self, Duty};
+
+pub mod actor;
+pub mod bodies;
+mod browse;
+mod credit;
+mod dead_letters;
+mod demand;
+mod ending;
+mod outbox;
+mod pending;
+mod placement;
+mod readers;
+pub mod replica;
+pub mod report;
+mod schedule;
+pub mod supervisor;
+mod tail;
+mod timer;
+pub mod transient;
+mod unreachable;
+mod utilisation;
+
+pub use dead_letters::Revived;
+pub use schedule::{Deadline, WakeSchedule};
+
+/// The settings for a new state machine: those from the queue's declaration, since they never change. Policies come
+/// later, through the log.
+pub fn declared(queue: &Queue) -> machine::Config {
+    // These have no policy, and their settings never change.
+    if queue.is_hidden() || queue.is_inbox() {
+        return config(queue);
+    }
+    machine_config(queue, Arguments::read(queue.kind, &queue.arguments.unpack()))
+}
+
+/// The capacity of a queue's mailbox, in messages, and its actor's turn.
+///
+/// An MQTT store or inbox can get a message from each device at once. If its mailbox dropped them, and Raft's messages
+/// with them, the devices' repeats would keep it full. With a common turn it would fall behind its thread's connections.
+fn allowance(queue: &Queue) -> (usize, Turn) {
+    match queue.settings.duty {
+        Duty::Queue => (1_024, Turn::default()),
+        Duty::Store | Duty::Inbox => (1 << 18, Turn::longer_by(25)),
+    }
+}
+
+/// The settings now in force, with policies applied.
+pub(crate) fn config(queue: &Queue) -> machine::Config {
+    machine_config(queue, queue.settings.clone())
+}
+
+fn machine_config(queue: &Queue, settings: Arguments) -> machine::Config {
+    machine::Config { kind: queue.kind, auto_delete: queue.auto_delete, settings, bounds: machine::Bounds::DEFAULT }
+}

@@ -1,0 +1,111 @@
+//! Reads messages for an operator who browses a queue. It reads one small part at a time, so that the queue can do its
+//! normal work in between.
+
+use bytes::Bytes;
+use warren_machines::queue::machine::{BrowseFrom, BrowsedMessage, BrowsedPart, MessageState, QueueMachine};
+use warren_proto::record::MessageTimes;
+
+use super::readers::{StreamLog, end_of_lost};
+
+/// Limits for one part, in messages and in bytes. The message that exceeds the byte limit is still included.
+const MESSAGES_MAX: usize = 128;
+const BYTES_MAX: usize = 512 << 10;
+
+/// The index of the log entry that [`browse`] reads first.
+pub(super) fn first_entry(machine: &QueueMachine, from: BrowseFrom) -> Option<u64> {
+    let from = machine.browse_start(from);
+    match machine.stream() {
+        Some(stream) => stream.entry_before(from).map(|(index, _)| index),
+        None => machine.browse(from, 1).first().map(|(_, log_ref, ..)| log_ref.index),
+    }
+}
+
+/// Reads one part of the queue's messages, starting at `from`. Once the part has a message, it ends before an entry that
+/// has to be fetched.
+pub(super) fn browse(log: &mut impl StreamLog, from: BrowseFrom) -> BrowsedPart {
+    let from = log.machine().browse_start(from);
+    if log.machine().stream().is_some() {
+        return browse_stream(log, from);
+    }
+    // Fetches one extra message to find out whether there is a next part.
+    let found = log.machine().browse(from, MESSAGES_MAX + 1);
+    let (mut part, mut bytes) = (BrowsedPart::default(), 0);
+    let mut entry = None;
+    for (number, log_ref, state, deliveries) in found {
+        if part.messages.len() == MESSAGES_MAX || bytes >= BYTES_MAX || (bytes > 0 && !log.fetch(log_ref.index)) {
+            part.next = Some(number);
+            break;
+        }
+        // Messages that were published together share an entry.
+        if entry.as_ref().is_none_or(|(index, _)| *index != log_ref.index) {
+            entry = log.entry(log_ref.index).map(|read| (log_ref.index, read));
+        }
+        let Some((_, (time_ms, payload))) = &entry else {
+            continue;
+        };
+        let start = log_ref.offset as usize;
+        let end = start + log_ref.len as usize;
+        if payload.len() < end {
+            continue;
+        }
+        let payload = log.machine().annotated(number, payload.slice(start..end));
+        bytes += payload.len();
+        part.messages.push(BrowsedMessage {
+            number,
+            state,
+            deliveries,
+            time_ms: *time_ms,
+            payload,
+            truncated_bytes: 0,
+        });
+    }
+    part
+}
+
+fn browse_stream(log: &mut impl StreamLog, from: u64) -> BrowsedPart {
+    let (mut part, mut bytes) = (BrowsedPart::default(), 0);
+    let Some(stream) = log.machine().stream() else {
+        return part;
+    };
+    let Some((mut index, mut offset)) = stream.entry_before(from) else {
+        return part;
+    };
+    loop {
+        let entry = log.entry(index).or_else(|| {
+            offset = end_of_lost(log, index, offset)?;
+            Some((0, Bytes::new()))
+        });
+        let Some((time_ms, payload)) = entry else {
+            return part;
+        };
+        let Some(stream) = log.machine().stream() else {
+            return part;
+        };
+        let times = MessageTimes::of(&payload, time_ms);
+        for (start, len) in stream.message_spans(index, &payload) {
+            let number = offset;
+            offset += 1;
+            if number < from || len == 0 {
+                continue;
+            }
+            if part.messages.len() == MESSAGES_MAX || bytes >= BYTES_MAX {
+                part.next = Some(number);
+                return part;
+            }
+            bytes += len as usize;
+            part.messages.push(BrowsedMessage {
+                number,
+                state: MessageState::Ready,
+                deliveries: 0,
+                time_ms: times.at(start),
+                payload: payload.slice(start as usize..(start + len) as usize),
+                truncated_bytes: 0,
+            });
+        }
+        match stream.entry_after(index) {
+            Some(next) if bytes > 0 && !log.fetch(next) => return BrowsedPart { next: Some(offset), ..part },
+            Some(next) => index = next,
+            None => return part,
+        }
+    }
+}

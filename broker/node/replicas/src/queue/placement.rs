@@ -1,0 +1,269 @@
+//! The leader's plan to bring a queue's Raft group to its decided placement: which membership changes and leader
+//! transfers are still necessary, and when to try them.
+//!
+//! Has no clock and does no IO: the replica passes the time in and performs the next step.
+
+use std::collections::BTreeMap;
+
+use tokio::sync::oneshot::{self, error::TryRecvError};
+use warren_cluster::NodeId;
+use warren_machines::metadata::{Outcome, Queue};
+
+/// After a node has come back, its queues wait this long before they transfer leadership to it.
+const SETTLE_MS: u64 = 2_000;
+/// Leader transfers of many queues for the same reason are spread over this time.
+const SPREAD_MS: u64 = 3_000;
+/// Leader transfers that an operator waits for are spread over this shorter time.
+const REQUESTED_SPREAD_MS: u64 = 300;
+/// How often to ask a node whether it has created its replica.
+const ASK_INTERVAL_MS: u64 = 200;
+/// The bounds for the interval at which to check whether the metadata group has answered a read. Between them, the
+/// interval is the time that the read has taken so far.
+const READ_POLL_MS: u64 = 20;
+const READ_POLL_MAX_MS: u64 = 1_000;
+/// A leader transfer that did not succeed is tried again after this time.
+const TRANSFER_RETRY_MS: u64 = 5_000;
+/// If leadership returns to a node within this time after the node transferred it away because of clock skew, the node
+/// keeps it.
+const HANDED_BACK_MS: u64 = 60_000;
+
+/// A voter of the group, as its leader sees it.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Voter {
+    pub(super) node: NodeId,
+    /// Whether the node is reachable.
+    pub(super) is_up: bool,
+    /// Whether the replica has caught up, so that it could lead at once.
+    pub(super) has_caught_up: bool,
+    /// Whether the node hands its queues over: it is in maintenance mode, or its clock is far off.
+    pub(super) drains: bool,
+}
+
+/// Why a leader transfer may be necessary, which determines how soon it happens.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum TransferReason {
+    /// An operator has requested it.
+    Requested,
+    /// A node came back, or leadership has just changed.
+    Automatic,
+}
+
+/// A linearizable read of the metadata, which a leader needs once in its term before it changes the group's members.
+///
+/// Its node may lag behind the node of an earlier leader. With an outdated placement it would add replicas again that
+/// the earlier leader has removed, and that their nodes are about to delete.
+#[derive(Debug, Default)]
+enum MetadataRead {
+    #[default]
+    NotStarted,
+    Pending {
+        answer: oneshot::Receiver<Outcome>,
+        started_ms: u64,
+        poll_ms: u64,
+    },
+    Done,
+}
+
+/// The membership changes and leader transfers that a queue still needs to reach its placement.
+#[derive(Debug, Default)]
+pub(super) struct PlacementPlan {
+    /// Whether the group's members may differ from the decided placement.
+    needs_reconfiguration: bool,
+    metadata_read: MetadataRead,
+    /// When to check whether another replica should lead.
+    transfer_check_ms: Option<u64>,
+    /// Nodes that have created their replica, with the epoch of the placement decision that they know.
+    created_replicas: BTreeMap<NodeId, u64>,
+    /// When to ask again the nodes that have not reported creating their replicas.
+    ask_ms: Option<u64>,
+    /// The term and the time of the last attempt to hand the queue over because of this node's clock.
+    skew_transfer: Option<(u64, u64)>,
+}
+
+impl PlacementPlan {
+    /// Must be called when the members or the leader may have to change: after a leader change or a new placement
+    /// decision, and when a node has come back. `drains` says whether this node hands its queues over.
+    pub(super) fn changed(&mut self, queue: &Queue, own: NodeId, drains: bool, reason: TransferReason, now_ms: u64) {
+        self.needs_reconfiguration = true;
+        if !drains && [0, own].contains(&queue.preferred_leader()) {
+            return;
+        }
+        // The delay depends on the queue, so that not all queues elect a leader at the same time.
+        let spread = queue.group.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32;
+        let at_ms = match reason {
+            TransferReason::Requested => now_ms + spread % REQUESTED_SPREAD_MS,
+            TransferReason::Automatic if drains => now_ms + spread % REQUESTED_SPREAD_MS,
+            TransferReason::Automatic => now_ms + SETTLE_MS + spread % SPREAD_MS,
+        };
+        self.transfer_check_ms = Some(self.transfer_check_ms.map_or(at_ms, |known| known.min(at_ms)));
+    }
+
+    /// Must be called when this replica becomes the leader.
+    pub(super) fn became_leader(&mut self) {
+        self.metadata_read = MetadataRead::NotStarted;
+    }
+
+    /// Whether this node has every placement that was decided before the term began. `start_read` must submit a change
+    /// to the metadata; it is called again if that times out.
+    pub(super) fn has_read_metadata(
+        &mut self,
+        start_read: impl FnOnce() -> oneshot::Receiver<Outcome>,
+        now_ms: u64,
+    ) -> bool {
+        let result = match &mut self.metadata_read {
+            MetadataRead::Done => return true,
+            MetadataRead::NotStarted => Err(TryRecvError::Closed),
+            MetadataRead::Pending { answer, started_ms, poll_ms } => {
+                if *poll_ms <= now_ms {
+                    *poll_ms = now_ms + now_ms.saturating_sub(*started_ms).clamp(READ_POLL_MS, READ_POLL_MAX_MS);
+                }
+                answer.try_recv()
+            }
+        };
+        match result {
+            Ok(_) => self.metadata_read = MetadataRead::Done,
+            Err(TryRecvError::Empty) => {}
+            Err(TryRecvError::Closed) => {
+                self.metadata_read =
+                    MetadataRead::Pending { answer: start_read(), started_ms: now_ms, poll_ms: now_ms + READ_POLL_MS };
+            }
+        }
+        matches!(self.metadata_read, MetadataRead::Done)
+    }
+
+    /// Records an attempt to hand the queue over because of this node's clock.
+    pub(super) fn record_skew_transfer(&mut self, term: u64, now_ms: u64) {
+        self.skew_transfer = Some((term, now_ms));
+    }
+
+    /// Whether this node leads again soon after it handed the queue over because of clock skew. Each node judges the
+    /// clocks alone, so the others may not see it as skewed, and would hand the queue back every time.
+    pub(super) fn was_handed_back(&self, term: u64, now_ms: u64) -> bool {
+        self.skew_transfer.is_some_and(|(before, at_ms)| before != term && now_ms < at_ms + HANDED_BACK_MS)
+    }
+
+    /// Whether the group's members may have to change.
+    pub(super) fn needs_reconfiguration(&self) -> bool {
+        self.needs_reconfiguration
+    }
+
+    /// Must be called once the group's members match the decided placement.
+    pub(super) fn reconfigured(&mut self) {
+        self.needs_reconfiguration = false;
+        self.ask_ms = None;
+        self.created_replicas.clear();
+    }
+
+    /// Cancels the timer for [`PlacementPlan::nodes_to_ask`].
+    pub(super) fn stop_asking(&mut self) {
+        self.ask_ms = None;
+    }
+
+    /// Drops a pending read of the metadata, because the group's members need no change after all.
+    pub(super) fn cancel_metadata_read(&mut self) {
+        if let MetadataRead::Pending { .. } = self.metadata_read {
+            self.metadata_read = MetadataRead::NotStarted;
+        }
+    }
+
+    /// When to call [`PlacementPlan::transfer_target`], [`PlacementPlan::nodes_to_ask`] or
+    /// [`PlacementPlan::has_read_metadata`] next.
+    pub(super) fn next_check_ms(&self) -> Option<u64> {
+        let poll_ms = match self.metadata_read {
+            MetadataRead::Pending { poll_ms, .. } => Some(poll_ms),
+            MetadataRead::NotStarted | MetadataRead::Done => None,
+        };
+        [self.transfer_check_ms, self.ask_ms, poll_ms].into_iter().flatten().min()
+    }
+
+    /// Records that a node has created its replica and knows this placement decision.
+    pub(super) fn replica_created(&mut self, node: NodeId, placement_epoch: u64) {
+        self.created_replicas.insert(node, placement_epoch);
+    }
+
+    /// The nodes whose replicas can be added to the group. They know the current placement decision; a node that only
+    /// knows an earlier one might still remove its replica.
+    pub(super) fn created_replicas(&self, queue: &Queue) -> Vec<NodeId> {
+        let wanted = queue.wanted().iter().copied();
+        let is_current = |node: &NodeId| self.created_replicas.get(node) == Some(&queue.placement_epoch());
+        wanted.filter(is_current).collect()
+    }
+
+    /// The nodes to ask now whether they have created their replicas.
+    pub(super) fn nodes_to_ask(&mut self, queue: &Queue, known: impl Fn(NodeId) -> bool, now_ms: u64) -> Vec<NodeId> {
+        let created = self.created_replicas(queue);
+        let missing = queue.wanted().iter().copied();
+        let missing: Vec<NodeId> = missing.filter(|node| !known(*node) && !created.contains(node)).collect();
+        if missing.is_empty() {
+            self.ask_ms = None;
+            return missing;
+        }
+        if self.ask_ms.is_some_and(|ask_ms| ask_ms > now_ms) {
+            return Vec::new();
+        }
+        self.ask_ms = Some(now_ms + ASK_INTERVAL_MS);
+        missing
+    }
+
+    /// The node to transfer leadership to, if a transfer is due. If this node is draining, any other replica can take
+    /// over; otherwise only the preferred leader can.
+    pub(super) fn transfer_target(
+        &mut self,
+        queue: &Queue,
+        own: NodeId,
+        is_draining: bool,
+        voters: &[Voter],
+        now_ms: u64,
+    ) -> Option<NodeId> {
+        self.transfer_check_ms.take_if(|check_ms| *check_ms <= now_ms)?;
+        let is_preferred = |voter: &&Voter| voter.node == queue.preferred_leader();
+        let may =
+            |voter: &&Voter| voter.node != own && voter.is_up && !voter.drains && (is_draining || is_preferred(voter));
+        let candidates: Vec<&Voter> = voters.iter().filter(may).collect();
+        if !candidates.is_empty() {
+            // Try again later, because a replica may lag behind or the transfer may fail. An unreachable node needs no
+            // retry: its return triggers a check.
+            self.transfer_check_ms = Some(now_ms + TRANSFER_RETRY_MS);
+        }
+        // The first candidate depends on the queue, so that leadership is spread over the nodes.
+        let first = usize::try_from(queue.group % candidates.len().max(1) as u64).unwrap_or(0);
+        let mut caught_up =
+            candidates.iter().copied().cycle().skip(first).take(candidates.len()).filter(|voter| voter.has_caught_up);
+        let preferred = caught_up.clone().find(is_preferred);
+        preferred.or_else(|| caught_up.next()).map(|voter| voter.node)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_metadata_are_read_once_in_each_term_and_again_after_a_timeout() {
+        let mut plan = PlacementPlan::default();
+        let no_new_read = || panic!("no read is due");
+        let (timed_out, first) = oneshot::channel();
+        assert!(!plan.has_read_metadata(|| first, 0));
+        assert!(!plan.has_read_metadata(no_new_read, READ_POLL_MS));
+        assert_eq!(plan.next_check_ms(), Some(2 * READ_POLL_MS));
+        drop(timed_out);
+        let (answer, second) = oneshot::channel();
+        assert!(!plan.has_read_metadata(|| second, 100));
+        answer.send(Outcome::Done).expect("the plan waits for it");
+        assert!(plan.has_read_metadata(no_new_read, 101));
+        assert!(plan.has_read_metadata(no_new_read, 102));
+        assert_eq!(plan.next_check_ms(), None);
+        plan.became_leader();
+        assert!(!plan.has_read_metadata(|| oneshot::channel().1, 103));
+    }
+
+    #[test]
+    fn a_queue_was_handed_back_if_it_returns_soon_in_another_term() {
+        let mut plan = PlacementPlan::default();
+        assert!(!plan.was_handed_back(1, 0));
+        plan.record_skew_transfer(1, 0);
+        assert!(!plan.was_handed_back(1, TRANSFER_RETRY_MS));
+        assert!(plan.was_handed_back(3, SETTLE_MS + SPREAD_MS));
+        assert!(!plan.was_handed_back(3, HANDED_BACK_MS));
+    }
+}

@@ -1,0 +1,548 @@
+//! Delivers a stream's messages to its consumers. Runs on the leader, which knows each consumer's position and credit.
+//!
+//! This state is not replicated and needs no log entries. Each session knows the position of its consumers and tells it
+//! to a new leader. Every delivery carries the offset at which the previous one left off. So a session notices if it
+//! has missed a delivery, and asks the leader to go back.
+//!
+//! The sessions get messages in turn, and a session's consumers share its turns, so that one with many slow filters does
+//! not starve the others. The amount that is read per millisecond is limited for all of them together, so that they do
+//! not starve other queues on the same thread.
+//!
+//! Readers with filter expressions stand in a line of their own, which only moves when the shell gives it a turn. So
+//! neither other readers nor the stream's commands, such as the end of the filter's own session, wait for them.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::ops::Bound::{Excluded, Unbounded};
+use std::sync::Arc;
+use std::task::Poll;
+
+use bytes::Bytes;
+use warren_cluster::NodeId;
+use warren_machines::queue::machine::{Effect, LogRef, QueueMachine, Stream};
+use warren_model::amqp10::filter::Expressions;
+use warren_model::message;
+use warren_model::message::format::with_sections;
+use warren_proto::queue::reply::Kind as ReplyKind;
+use warren_proto::queue::{self, Attach, Resync};
+use warren_proto::record::{MessageTimes, SessionId};
+
+/// How many bytes may be read per millisecond for all consumers together.
+const BYTES_PER_MS: usize = 512 << 10;
+/// How many bytes are read for one consumer before it is the next one's turn.
+const READER_BYTES: usize = 64 << 10;
+/// The cost of delivering a message or comparing it with a filter, in bytes, in addition to its size.
+const MESSAGE_COST: usize = 256;
+/// The cost of finding each message in a log entry, in bytes, in addition to the entry's size.
+const SPAN_COST: usize = 16;
+/// The size limit for the cache of decoded entries, in bytes. Consumers at similar positions share them. The latest
+/// entry always stays in the cache.
+const DECODED_BYTES_MAX: usize = 4 << 20;
+
+/// After a filter has skipped this many messages, the session is told the new position, so that a new leader need not
+/// scan them again.
+const SKIPPED_MIN: u64 = if cfg!(test) { 10 } else { 1_000 };
+
+/// Read access to the log of the stream's group.
+pub(super) trait StreamLog {
+    fn machine(&self) -> &QueueMachine;
+
+    /// Reads the log entry at `index`. Returns its time and its payload; `None` if the log does not contain it.
+    fn entry(&mut self, index: u64) -> Option<(u64, Bytes)>;
+
+    /// Whether the entry at `index` can be read without waiting for a disk. If not, it is fetched, and the queue works
+    /// again when it is there.
+    fn fetch(&mut self, _index: u64) -> bool {
+        true
+    }
+}
+
+/// A consumer's position in the log: the log entry at `index`, whose messages have the offsets `first..end`.
+#[derive(Clone, Copy, Debug)]
+struct Cursor {
+    index: u64,
+    first: u64,
+    end: u64,
+}
+
+#[derive(Debug)]
+struct Reader {
+    /// The number of the next delivery.
+    next: u64,
+    /// The number of the last delivery that the session has room for.
+    delivery_max: u64,
+    /// For a consumer with link credit: its latest grant, with `echo` 0 once it is answered.
+    grant: Option<queue::Grant>,
+    /// The number of the session's latest request for this reader.
+    request: u64,
+    /// The total size of all deliveries so far, in bytes. Delivery stops at `bytes_max`; the last delivery may exceed
+    /// it.
+    bytes: u64,
+    bytes_max: u64,
+    /// The offset after the last delivered message.
+    from: u64,
+    /// The offset of the next message to look at. Higher than `from` after messages that did not match the filter.
+    position: u64,
+    /// The reader's position as last reported to the session, by a delivery or by `ReaderPassed`.
+    reported: u64,
+    cursor: Option<Cursor>,
+    /// The reader skips messages that are older than this time. Reset to 0 at the first message that is not older.
+    not_before_ms: u64,
+    filter: Option<Arc<Filter>>,
+}
+
+#[derive(Debug)]
+struct Filter {
+    /// The filter values that match; empty: all.
+    values: BTreeSet<String>,
+    /// Whether messages without a filter value match as well.
+    unfiltered: bool,
+    expressions: Option<Expressions>,
+}
+
+impl Filter {
+    fn of(attach: &Attach) -> Option<Arc<Self>> {
+        let filter = Self {
+            values: attach.filter.iter().cloned().collect(),
+            unfiltered: attach.match_unfiltered,
+            expressions: Expressions::parse(&attach.expressions),
+        };
+        (!filter.values.is_empty() || filter.expressions.is_some()).then(|| Arc::new(filter))
+    }
+
+    /// Whether the message in this publish payload matches. Adds the work of the expressions to `cost`, in bytes.
+    fn matches(&self, payload: &Bytes, now_ms: u64, cost: &mut usize) -> bool {
+        if !self.values.is_empty() && !self.matches_value(payload) {
+            return false;
+        }
+        let Some(expressions) = &self.expressions else {
+            return true;
+        };
+        with_sections(payload, |sections, priority| expressions.matches(sections, priority, now_ms, cost)) == Some(true)
+    }
+
+    fn matches_value(&self, payload: &Bytes) -> bool {
+        // As in RabbitMQ, a missing value and an empty one are the same.
+        let value = message::filter_value(payload).unwrap_or_default();
+        self.values.contains(&value) || (self.unfiltered && value.is_empty())
+    }
+}
+
+/// A decoded log entry.
+struct DecodedEntry {
+    index: u64,
+    time_ms: u64,
+    payload: Bytes,
+    spans: Vec<(u32, u32)>,
+}
+
+impl DecodedEntry {
+    /// The cost of decoding the entry, in bytes.
+    fn cost(&self) -> usize {
+        self.payload.len() + self.spans.len() * SPAN_COST
+    }
+
+    /// Returns the publish payload at `(offset, len)`. A small payload is copied, so that it does not keep the whole
+    /// entry in memory.
+    fn message(&self, (offset, len): (u32, u32)) -> Bytes {
+        let (start, len) = (offset as usize, len as usize);
+        let payload = &self.payload[start..start + len];
+        if len.saturating_mul(4) < self.payload.len() {
+            Bytes::copy_from_slice(payload)
+        } else {
+            self.payload.slice_ref(payload)
+        }
+    }
+}
+
+/// Identifies a reader: its session, and its consumer id in that session.
+type Key = (SessionId, u32);
+
+/// Readers that take turns.
+#[derive(Default)]
+struct Line {
+    /// The readers that might have something to read.
+    candidates: BTreeSet<Key>,
+    /// The session that had the last turn, and the consumer that had each session's last turn.
+    last_session: Option<SessionId>,
+    last_consumers: BTreeMap<SessionId, u32>,
+    /// Whether a reader may have more to read, and needs nothing but a turn for that.
+    continues: bool,
+}
+
+impl Line {
+    /// The reader whose turn it is.
+    fn next_candidate(&self) -> Option<Key> {
+        let after = |key: Option<Key>| self.candidates.range((Excluded(key?), Unbounded)).next();
+        let first = after(self.last_session.map(|session| (session, u32::MAX))).or_else(|| self.candidates.first())?;
+        let next = after(self.last_consumers.get(&first.0).map(|last| (first.0, *last)));
+        Some(*next.filter(|next| next.0 == first.0).unwrap_or(first))
+    }
+}
+
+/// The indexes in [`Readers::lines`] of the readers without filter expressions, and of those with them.
+const PLAIN: usize = 0;
+const FILTERED: usize = 1;
+
+/// A stream's consumers on the leader, with their positions and credit.
+#[derive(Default)]
+pub(super) struct Readers {
+    readers: BTreeMap<Key, Reader>,
+    lines: [Line; 2],
+    /// Whether the next call of [`Readers::work`] serves the readers with filter expressions too.
+    has_filter_turn: bool,
+    /// Cache of decoded entries; the most recently used one is last.
+    decoded: VecDeque<Arc<DecodedEntry>>,
+    /// The rate limiter's leaky bucket: bytes read, drained by [`BYTES_PER_MS`] per millisecond, as of `read_ms`.
+    read: usize,
+    read_ms: u64,
+    /// The stream's next offset at the last call of [`Readers::work`], to detect new messages.
+    known_next: u64,
+}
+
+impl Readers {
+    /// Applies a session's request: sets the position and credit of its readers.
+    pub(super) fn on_resync(&mut self, request: &Resync, machine: &QueueMachine) {
+        let session = request.session();
+        for asked in &request.consumers {
+            let Some(offset) = asked.offset else { continue };
+            let Some(attach) = machine.attached(session, asked.consumer) else {
+                continue;
+            };
+            let key = (session, asked.consumer);
+            match self.readers.get_mut(&key) {
+                // The session does not repeat credit that was confirmed, so a late copy of a request must not undo that.
+                Some(reader) if asked.credit_only || request.number < reader.request => {
+                    if asked.grant.is_none() {
+                        reader.delivery_max = reader.delivery_max.max(asked.delivery_max);
+                    } else if request.number > reader.request {
+                        (reader.delivery_max, reader.grant) = (asked.delivery_max, asked.grant);
+                    }
+                    reader.request = reader.request.max(request.number);
+                    reader.bytes_max = reader.bytes_max.max(asked.bytes_max);
+                }
+                _ => {
+                    let reader = Reader {
+                        next: asked.next,
+                        delivery_max: asked.delivery_max,
+                        grant: asked.grant,
+                        request: request.number,
+                        bytes: asked.bytes,
+                        bytes_max: asked.bytes_max,
+                        from: offset,
+                        position: offset,
+                        reported: offset,
+                        cursor: None,
+                        not_before_ms: match attach.from {
+                            Some(from) if asked.next == 1 => from.not_before_ms,
+                            _ => 0,
+                        },
+                        filter: Filter::of(attach),
+                    };
+                    self.readers.insert(key, reader);
+                }
+            }
+            self.lines[self.readers[&key].line()].candidates.insert(key);
+        }
+        let attached = machine.stats().consumers;
+        if self.readers.len() as u64 > attached {
+            self.readers.retain(|(session, consumer), _| machine.attached(*session, *consumer).is_some());
+        }
+        for line in self.lines.iter_mut().filter(|line| line.last_consumers.len() > self.readers.len()) {
+            line.last_consumers
+                .retain(|&session, _| self.readers.range((session, 0)..=(session, u32::MAX)).next().is_some());
+        }
+    }
+
+    /// Removes all readers, because this replica no longer leads.
+    pub(super) fn clear(&mut self) {
+        *self = Self::default();
+    }
+
+    /// Clears the cache.
+    pub(super) fn clear_cache(&mut self) {
+        self.decoded = VecDeque::new();
+    }
+
+    /// Whether [`Readers::work`] should be called again at once.
+    pub(super) fn continues(&self) -> bool {
+        self.lines[PLAIN].continues
+    }
+
+    pub(super) fn awaits_filter_turn(&self) -> bool {
+        self.lines[FILTERED].continues
+    }
+
+    pub(super) fn begin_filter_turn(&mut self) {
+        (self.has_filter_turn, self.lines[FILTERED].continues) = (true, false);
+    }
+
+    /// Reads messages for readers that have credit, within the limits of one turn. Passes each effect to `deliver` with
+    /// the message's publish payload, or with empty bytes if it delivers no message. Skips sessions on nodes for which
+    /// `is_stalled` returns true.
+    pub(super) fn work(
+        &mut self,
+        log: &mut impl StreamLog,
+        now_ms: u64,
+        is_stalled: impl Fn(NodeId) -> bool,
+        mut deliver: impl FnMut(Effect, Bytes),
+    ) {
+        let Some(stream) = log.machine().stream() else { return };
+        let next = stream.next();
+        if next != self.known_next {
+            self.known_next = next;
+            for (key, reader) in self.readers.iter().filter(|(_, reader)| reader.may_read(next)) {
+                self.lines[reader.line()].candidates.insert(*key);
+            }
+        }
+        let passed = usize::try_from(now_ms.saturating_sub(self.read_ms)).unwrap_or(usize::MAX);
+        self.read = self.read.saturating_sub(passed.saturating_mul(BYTES_PER_MS));
+        self.read_ms = now_ms;
+        self.serve_line(PLAIN, log, &is_stalled, &mut deliver);
+        if std::mem::take(&mut self.has_filter_turn) {
+            // The shell limits the rate of these turns, so each has a whole budget, and leaves no debt to other readers.
+            let read = std::mem::take(&mut self.read);
+            self.serve_line(FILTERED, log, &is_stalled, &mut deliver);
+            self.read = read;
+        } else {
+            self.lines[FILTERED].continues = !self.lines[FILTERED].candidates.is_empty();
+        }
+    }
+
+    /// Serves the readers of one line until the read budget is used up.
+    fn serve_line(
+        &mut self,
+        line: usize,
+        log: &mut impl StreamLog,
+        is_stalled: impl Fn(NodeId) -> bool,
+        mut deliver: impl FnMut(Effect, Bytes),
+    ) {
+        let next = self.known_next;
+        self.lines[line].continues = false;
+        let mut stalled = Vec::new();
+        while let Some(key) = self.lines[line].next_candidate() {
+            if is_stalled(key.0.node) {
+                self.lines[line].candidates.remove(&key);
+                stalled.push(key);
+                continue;
+            }
+            let is_attached = log.machine().attached(key.0, key.1).is_some();
+            if let Some(granted) = self.readers.get_mut(&key).and_then(|reader| reader.finish_grant(next)) {
+                deliver(unsolicited_reply(key.0, ReplyKind::Granted(granted)), Bytes::new());
+            }
+            let reader = self.readers.get(&key).filter(|reader| reader.may_read(next));
+            if !is_attached || reader.is_none() {
+                self.lines[line].candidates.remove(&key);
+                if !is_attached {
+                    self.readers.remove(&key);
+                }
+                continue;
+            }
+            if self.read >= BYTES_PER_MS {
+                self.lines[line].continues = true;
+                break;
+            }
+            let Some(mut reader) = self.readers.remove(&key) else {
+                continue;
+            };
+            let served = self.serve(key, &mut reader, log, &mut deliver);
+            if served.is_pending() {
+                self.lines[line].candidates.remove(&key);
+                stalled.push(key);
+            }
+            if served != Poll::Ready(false) {
+                self.readers.insert(key, reader);
+            }
+            self.lines[line].last_session = Some(key.0);
+            self.lines[line].last_consumers.insert(key.0, key.1);
+        }
+        self.lines[line].candidates.extend(stalled);
+    }
+
+    /// Gives a reader one turn. Returns false if the reader cannot continue, because the log lacks the next entry.
+    /// Pending if that entry is being fetched.
+    fn serve(
+        &mut self,
+        (session, consumer): (SessionId, u32),
+        reader: &mut Reader,
+        log: &mut impl StreamLog,
+        deliver: &mut impl FnMut(Effect, Bytes),
+    ) -> Poll<bool> {
+        let budget_end = self.read.saturating_add(READER_BYTES);
+        // Delivers from a decoded entry even if decoding it has used up the budget: it may no longer be cached at the
+        // next turn.
+        let mut sent = 0;
+        while self.read < budget_end {
+            let Some(stream) = log.machine().stream() else {
+                return Poll::Ready(false);
+            };
+            if !reader.may_read(stream.next()) {
+                return Poll::Ready(true);
+            }
+            let Some(cursor) = reader.find(stream) else { return Poll::Ready(true) };
+            if stream.is_lost(cursor.index)
+                && let Some(end) = end_of_lost(log, cursor.index, cursor.first)
+            {
+                reader.cursor = Some(Cursor { end, ..cursor });
+                reader.position = reader.position.max(end);
+                continue;
+            }
+            if !self.decoded.iter().rev().any(|decoded| decoded.index == cursor.index) && !log.fetch(cursor.index) {
+                return Poll::Pending;
+            }
+            let Some(decoded) = self.decode(cursor.index, log) else {
+                // The replica repairs its log, and the reader resumes with the next leader.
+                return Poll::Ready(false);
+            };
+            let end = cursor.first + decoded.spans.len() as u64;
+            reader.cursor = Some(Cursor { end, ..cursor });
+            if reader.not_before_ms > 0 {
+                let times = MessageTimes::of(&decoded.payload, decoded.time_ms);
+                let is_older = |(start, _): &&(u32, u32)| times.at(*start) < reader.not_before_ms;
+                let first_wanted = cursor.first + decoded.spans.iter().take_while(is_older).count() as u64;
+                reader.position = reader.position.max(first_wanted);
+                if first_wanted < end {
+                    reader.not_before_ms = 0;
+                }
+            }
+            // An entry without matching messages also counts against the read budget.
+            self.read += MESSAGE_COST;
+            while reader.position < end && reader.has_credit() && sent < READER_BYTES {
+                let nth = usize::try_from(reader.position - cursor.first).unwrap_or(usize::MAX);
+                let Some(&(offset, len)) = decoded.spans.get(nth) else {
+                    break;
+                };
+                let payload = decoded.message((offset, len));
+                let mut cost = payload.len() + MESSAGE_COST;
+                let filter = reader.filter.as_ref();
+                let is_match = len > 0 && filter.is_none_or(|filter| filter.matches(&payload, self.read_ms, &mut cost));
+                sent += cost;
+                self.read += cost;
+                let seq = reader.position;
+                reader.position += 1;
+                if !is_match {
+                    continue;
+                }
+                let effect = Effect::Deliver {
+                    session,
+                    consumer,
+                    delivery_id: reader.next,
+                    get_seq: reader.from,
+                    seq,
+                    redelivered: false,
+                    is_early: false,
+                    modified: None,
+                    acquired: 0,
+                    failed: 0,
+                    log_ref: LogRef { index: cursor.index, offset, len },
+                };
+                reader.next += 1;
+                reader.bytes += u64::from(len);
+                reader.from = reader.position;
+                reader.reported = reader.position;
+                deliver(effect, payload);
+            }
+            if reader.filter.is_some() && reader.position.saturating_sub(reader.reported) >= SKIPPED_MIN {
+                let (next, offset) = (reader.next, reader.position);
+                reader.reported = offset;
+                let passed = queue::ReaderPassed { consumer, next, offset };
+                deliver(unsolicited_reply(session, ReplyKind::ReaderPassed(passed)), Bytes::new());
+            }
+        }
+        Poll::Ready(true)
+    }
+
+    fn decode(&mut self, index: u64, log: &mut impl StreamLog) -> Option<Arc<DecodedEntry>> {
+        if let Some(at) = self.decoded.iter().rposition(|decoded| decoded.index == index) {
+            let decoded = self.decoded.remove(at)?;
+            self.decoded.push_back(decoded.clone());
+            return Some(decoded);
+        }
+        let (time_ms, payload) = log.entry(index)?;
+        let spans = log.machine().stream()?.message_spans(index, &payload);
+        let decoded = Arc::new(DecodedEntry { index, time_ms, payload, spans });
+        self.read += decoded.cost();
+        self.decoded.push_back(decoded.clone());
+        let mut bytes: usize = self.decoded.iter().map(|decoded| decoded.cost()).sum();
+        while bytes > DECODED_BYTES_MAX
+            && self.decoded.len() > 1
+            && let Some(oldest) = self.decoded.pop_front()
+        {
+            bytes -= oldest.cost();
+        }
+        Some(decoded)
+    }
+}
+
+/// The offset after the messages of the lost entry at `index`, which begin at `first`. If its chunk has further lost
+/// entries, the last of them is taken to have had all missing messages.
+pub(super) fn end_of_lost(log: &mut impl StreamLog, index: u64, first: u64) -> Option<u64> {
+    let stream = log.machine().stream()?;
+    let (rest, mut end) = stream.rest_of_chunk(index);
+    if rest.iter().any(|later| stream.is_lost(*later)) {
+        return Some(first);
+    }
+    for later in rest {
+        let (_, payload) = log.entry(later)?;
+        end -= log.machine().stream()?.message_spans(later, &payload).len() as u64;
+    }
+    Some(end)
+}
+
+/// A message to a session that is not a reply to a command.
+fn unsolicited_reply(session: SessionId, kind: ReplyKind) -> Effect {
+    Effect::Reply { session, seq: 0, reply: queue::Reply { kind: Some(kind) } }
+}
+
+impl Reader {
+    /// Returns the answer to the latest grant if it is due. A drain then drops the unused credit. `next` is the stream's
+    /// next offset.
+    fn finish_grant(&mut self, next: u64) -> Option<queue::Granted> {
+        let grant = self.grant.as_mut().filter(|grant| grant.echo > 0)?;
+        let (last, ready) = (self.next.saturating_sub(1), next.saturating_sub(self.position));
+        if grant.drain {
+            if last < grant.upto && ready > 0 {
+                return None;
+            }
+            self.delivery_max = last;
+        }
+        Some(queue::Granted { consumer: grant.consumer, echo: std::mem::take(&mut grant.echo), last, ready })
+    }
+
+    fn line(&self) -> usize {
+        if self.filter.as_ref().is_some_and(|filter| filter.expressions.is_some()) { FILTERED } else { PLAIN }
+    }
+
+    fn has_credit(&self) -> bool {
+        self.next <= self.delivery_max && self.bytes < self.bytes_max
+    }
+
+    /// Whether the reader has credit, and the stream has messages from its position on. `next` is the stream's next
+    /// offset.
+    fn may_read(&self, next: u64) -> bool {
+        self.has_credit() && self.position < next
+    }
+
+    /// Finds the log entry with the message at the reader's position. If that is not the entry of the current cursor,
+    /// the returned cursor's `end` is a placeholder until the entry is decoded.
+    fn find(&mut self, stream: &Stream) -> Option<Cursor> {
+        if self.position < stream.first() {
+            self.position = stream.first();
+            self.cursor = None;
+        }
+        let known = match self.cursor {
+            Some(cursor) if self.position < cursor.end => Some(cursor),
+            Some(cursor) => {
+                stream.entry_after(cursor.index).map(|index| Cursor { index, first: cursor.end, end: cursor.end })
+            }
+            None => None,
+        };
+        known.or_else(|| {
+            let (index, first) = stream.entry_before(self.position)?;
+            let end = first;
+            Some(Cursor { index, first, end })
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests;

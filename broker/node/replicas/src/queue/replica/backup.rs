@@ -1,0 +1,118 @@
+//! A leader's share of backups: it proposes the changes of their cuts, reads the cuts in parts, and releases those that
+//! nobody asks for any more. The next leader needs nothing that is kept here.
+
+use std::task::Poll;
+
+use bytes::Bytes;
+use prost::Message as _;
+use warren_cluster::group::{Error, Role};
+use warren_machines::backup::{IDLE_TIMEOUT_MS, Position, RENEW_MS, Step, StepResult};
+use warren_machines::queue::machine::CutReader;
+use warren_proto::backup::{Record, record::Kind};
+use warren_proto::queue::{ChangeCut, change_cut::Change};
+use warren_proto::record::{Command, system};
+
+use super::super::readers::StreamLog as _;
+use super::{Log, QueueReplica};
+
+/// What the leader keeps for a cut.
+#[derive(Default)]
+pub(super) struct Backup {
+    /// When the cut is released, unless another step comes.
+    pub(super) expires_ms: u64,
+    reader: Option<Box<CutReader>>,
+    /// The last part, in case its answer is lost: its position, that of the next part, and its record.
+    last_part: Option<(Position, Option<Position>, Bytes)>,
+}
+
+/// How far a step has come.
+pub(super) enum Served {
+    /// The answer, and the encoded record of its part.
+    Done(StepResult, Bytes),
+    /// The step must be repeated when the entry at this index is fetched.
+    Awaits(u64),
+}
+
+impl QueueReplica {
+    /// A deleted queue does not answer: the backup learns of that from the metadata.
+    pub(super) fn serves_backups(&self) -> bool {
+        self.role == Role::Leader
+            && self.losses_before.is_none()
+            && !self.shell.core().machine().has_ended()
+            && !self.queue.is_ended()
+    }
+
+    /// Performs a step of the backup `id`. The answer shows a change only once it is applied, so the tool asks again.
+    pub(super) fn back_up(&mut self, id: u64, step: Step, now_ms: u64) -> Result<Served, Error> {
+        match step {
+            Step::Open => self.change_cut(id, Change::Open),
+            Step::Close => self.change_cut(id, Change::Close),
+            Step::Release => self.change_cut(id, Change::Release),
+            Step::Read { .. } | Step::Renew => {}
+        }
+        self.watch_cuts(now_ms);
+        let answer = StepResult {
+            group: self.group(),
+            node: self.io.node,
+            applied: self.shell.status().applied,
+            cut: self.shell.core().machine().cut(id),
+            has_part: false,
+            next: None,
+        };
+        let Some(backup) = self.backups.get_mut(&id) else { return Ok(Served::Done(answer, Bytes::new())) };
+        backup.expires_ms = now_ms + IDLE_TIMEOUT_MS;
+        let Step::Read { from, bytes } = step else { return Ok(Served::Done(answer, Bytes::new())) };
+        backup.reader = backup.reader.take().or_else(|| self.shell.core().machine().read_cut(id).map(Box::new));
+        if let Some(reader) = &mut backup.reader
+            && reader.seek(from)
+        {
+            let (mut log, mut last) = (Log::of(&mut self.shell), 0);
+            let part = reader.take_part(bytes, |index| {
+                last = index;
+                if log.fetch(index) { Poll::Ready(log.entry(index)) } else { Poll::Pending }
+            });
+            match part {
+                Poll::Pending => return Ok(Served::Awaits(last)),
+                Poll::Ready(None) => backup.reader = None,
+                Poll::Ready(Some((part, next))) => {
+                    backup.last_part =
+                        Some((from, next, Record { kind: Some(Kind::Part(part)) }.encode_to_vec().into()));
+                }
+            }
+            log.end()?;
+        }
+        Ok(match backup.last_part.clone() {
+            Some((at, next, record)) if at == from => {
+                Served::Done(StepResult { has_part: true, next, ..answer }, record)
+            }
+            _ => Served::Done(answer, Bytes::new()),
+        })
+    }
+
+    fn change_cut(&mut self, backup: u64, change: Change) {
+        let change = ChangeCut { backup, change: change.into() };
+        if self.shell.core().machine().is_changed_by(change) {
+            self.pending.push(system(&Command::ChangeCut(change)));
+        }
+    }
+
+    /// Gives each cut that is new to this leader a whole idle timeout, and forgets the released ones.
+    pub(super) fn watch_cuts(&mut self, now_ms: u64) {
+        let machine = self.shell.core().machine();
+        self.backups.retain(|id, _| machine.cut(*id).is_some());
+        for id in machine.backups() {
+            self.backups
+                .entry(id)
+                .or_insert_with(|| Backup { expires_ms: now_ms + IDLE_TIMEOUT_MS, ..Backup::default() });
+        }
+    }
+
+    /// Releases the cuts of abandoned backups.
+    pub(super) fn expire_cuts(&mut self, now_ms: u64) {
+        let ended: Vec<_> = self.backups.extract_if(.., |_, backup| backup.expires_ms <= now_ms).collect();
+        // A timer that is late shows that this node was frozen or its clock has jumped. Then the timeout begins again.
+        for (id, _) in ended.iter().filter(|(_, backup)| now_ms < backup.expires_ms + RENEW_MS) {
+            self.change_cut(*id, Change::Release);
+        }
+    }
+}

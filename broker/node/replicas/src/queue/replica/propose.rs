@@ -1,0 +1,177 @@
+//! Collects waiting batches into log entries, and decides when the leader proposes the next one.
+//!
+//! While the leader has a preview, the batches of consumers join the next entry as soon as they arrive. Their order and
+//! their time are fixed from then on, so the preview can apply them before the entry is proposed.
+//!
+//! Nobody waits for the commit of settlements and gets whose deliveries leave early. They are collected for an
+//! interval, because a round of Raft for each would take most of the processor time.
+
+use bytes::Bytes;
+use warren_cluster::group::{ProposeError, Role};
+use warren_directory::metrics::METRICS;
+use warren_proto::record::{Command, only_settles, system};
+
+use super::QueueReplica;
+
+/// While fewer entries than this are uncommitted, the leader proposes the next one at once.
+const ENTRIES_AT_ONCE: u64 = 2;
+/// The interval between proposals while [`ENTRIES_AT_ONCE`] or more entries are uncommitted. So the slower the disks
+/// are, the more entries are in flight, and each sync writes all that have arrived since the previous sync.
+const PROPOSE_INTERVAL_MS: u64 = 2;
+/// Publishes wait while the uncommitted entries have this size.
+const UNCOMMITTED_BYTES_MAX: u64 = 8 << 20;
+/// The size limit for what is added to a log entry at once. A single batch that is larger still gets an entry.
+const ENTRY_BYTES_MAX: usize = 1 << 20;
+/// The size limit for the log entry of a stream or an MQTT store. It is lower, because reading or keeping a single message
+/// requires the whole entry.
+const STREAM_ENTRY_BYTES_MAX: usize = 128 << 10;
+
+/// A leader's next entry, and when to propose it.
+#[derive(Default)]
+pub(super) struct Proposals {
+    /// The batches of the next entry.
+    entry: Vec<Bytes>,
+    entry_bytes: usize,
+    /// The group's time when the entry got its first batch.
+    time_ms: u64,
+    /// Whether nothing may be added to the entry: it is a tick, or Raft has refused it.
+    is_sealed: bool,
+    /// Whether the entry has anything but settlements and requests for deliveries.
+    is_awaited: bool,
+    /// When this leader last proposed an entry.
+    proposed_ms: u64,
+    /// When to propose the waiting commands, unless a commit or a message comes first.
+    pub(super) next_ms: Option<u64>,
+}
+
+impl Proposals {
+    pub(super) fn has_entry(&self) -> bool {
+        !self.entry.is_empty()
+    }
+
+    fn is_due(&self, now_ms: u64) -> bool {
+        now_ms.abs_diff(self.proposed_ms) >= PROPOSE_INTERVAL_MS
+    }
+}
+
+impl QueueReplica {
+    /// Whether commands wait that are not in the log yet.
+    pub(super) fn has_unproposed(&self) -> bool {
+        !self.pending.is_empty() || self.proposals.has_entry()
+    }
+
+    pub(super) fn propose(&mut self, now_ms: u64) {
+        self.proposals.next_ms = None;
+        if self.role != Role::Leader || self.must_step_down() {
+            return;
+        }
+        while self.has_unproposed() {
+            let may_propose = self.may_propose(now_ms);
+            self.fill_entry(may_propose, now_ms);
+            let is_urgent = may_propose && !self.can_wait();
+            let proposals = &mut self.proposals;
+            if !proposals.has_entry() || !(is_urgent || proposals.is_sealed || proposals.is_due(now_ms)) {
+                break;
+            }
+            match self.shell.propose_at(&proposals.entry, proposals.time_ms) {
+                Ok(()) => {
+                    self.credit.proposed(&proposals.entry, self.shell.status().last_index);
+                    *proposals = Proposals { proposed_ms: now_ms, ..Proposals::default() };
+                }
+                // After `NotLeader`, the next poll reports the new role. The batches are then dropped, and their
+                // sessions resend them to the next leader.
+                Err(ProposeError::Full | ProposeError::NotLeader) => {
+                    proposals.is_sealed = true;
+                    break;
+                }
+            }
+        }
+        self.proposals.next_ms = if !self.has_unproposed() {
+            None
+        } else if self.may_propose(now_ms) && !self.can_wait() {
+            Some(now_ms + self.pending.throttle_ms())
+        } else {
+            // Once the interval is over, the next commit or the return of a peer triggers the next proposal.
+            (!self.proposals.is_due(now_ms)).then_some(self.proposals.proposed_ms + PROPOSE_INTERVAL_MS)
+        };
+    }
+
+    /// Proposes the next entry at once, however many are uncommitted.
+    pub(super) fn propose_now(&mut self, now_ms: u64) {
+        self.fill_entry(true, now_ms);
+        self.proposals.is_sealed |= self.proposals.has_entry();
+        self.propose(now_ms);
+    }
+
+    /// Whether an entry with all waiting commands may be proposed now.
+    fn may_propose(&self, now_ms: u64) -> bool {
+        self.shell.core().in_flight() < ENTRIES_AT_ONCE || (self.proposals.is_due(now_ms) && self.has_room_in_log())
+    }
+
+    /// Whether no client waits for the commit of the next entry.
+    fn can_wait(&self) -> bool {
+        !(self.proposals.is_awaited || self.proposals.is_sealed)
+            && self.pending.is_empty()
+            && self.early.preview.as_ref().is_some_and(|preview| preview.has_lease_left(self.shell.core().machine()))
+    }
+
+    fn has_room_in_log(&self) -> bool {
+        self.shell.core().uncommitted_bytes() < UNCOMMITTED_BYTES_MAX
+    }
+
+    /// Moves waiting batches into the next entry.
+    fn fill_entry(&mut self, may_propose: bool, now_ms: u64) {
+        let has_preview = self.early.preview.is_some();
+        if self.proposals.is_sealed || self.pending.is_empty() || !(may_propose || has_preview) {
+            return;
+        }
+        let machine = self.shell.core().machine();
+        if machine.has_expiry_backlog(now_ms) && (machine.depends_on_ready() || self.pending.reads_ready_messages()) {
+            if self.shell.core().in_flight() == 0 && !self.proposals.has_entry() {
+                self.add_to_entry(vec![system(&Command::Tick)], now_ms);
+            }
+            return;
+        }
+        let bytes_max = if machine.stream().is_some() || machine.store().is_some() {
+            STREAM_ENTRY_BYTES_MAX
+        } else {
+            ENTRY_BYTES_MAX
+        };
+        let all_fit = self.proposals.entry_bytes + self.pending.bytes() <= bytes_max && self.has_room_in_log();
+        let batches = if may_propose || all_fit {
+            let is_throttled = machine.throttles_publishes();
+            if is_throttled {
+                METRICS.throttled_proposals.inc();
+            }
+            self.pending.take(bytes_max, is_throttled.then_some(now_ms))
+        } else {
+            self.pending.take_urgent(bytes_max)
+        };
+        self.add_to_entry(batches, now_ms);
+    }
+
+    fn add_to_entry(&mut self, batches: Vec<Bytes>, now_ms: u64) {
+        let Some((first, others)) = batches.split_first() else {
+            return;
+        };
+        let (proposals, preview) = (&mut self.proposals, &mut self.early.preview);
+        assert!(!proposals.is_sealed, "nothing is added to a sealed entry");
+        let mut to_add = &batches[..];
+        if !proposals.has_entry() {
+            let meta = self.shell.core_mut().next_meta(now_ms);
+            proposals.time_ms = meta.time_ms;
+            // The preview needs to know whether the entry has nothing but a tick.
+            proposals.is_sealed = others.is_empty() && *first == system(&Command::Tick);
+            if let Some(preview) = preview {
+                preview.open_entry(&meta, &if proposals.is_sealed { first.clone() } else { Bytes::new() });
+            }
+            to_add = if proposals.is_sealed { others } else { to_add };
+        }
+        if let Some(preview) = preview {
+            to_add.iter().for_each(|batch| preview.add(batch));
+        }
+        proposals.is_awaited |= !batches.iter().all(|batch| only_settles(batch));
+        proposals.entry_bytes += batches.iter().map(Bytes::len).sum::<usize>();
+        proposals.entry.extend(batches);
+    }
+}

@@ -1,0 +1,126 @@
+//! Samples the messages that arrive at a queue's leader, for the console's live tail.
+//!
+//! Sampling starts with the first read and stops when no read has come for a while. It is not replicated and does not affect
+//! the queue. Messages are sampled on arrival, so one that the queue then rejects, or that a session resends, can appear too.
+
+use std::collections::VecDeque;
+
+use bytes::Bytes;
+use warren_machines::queue::machine::{BrowsedMessage, BrowsedPart, MessageState};
+use warren_model::message::format;
+use warren_proto::record::{Stored, publishes};
+
+const IDLE_TIMEOUT_MS: u64 = 30_000;
+const SAMPLES_PER_SECOND: usize = 20;
+const SAMPLES_MAX: usize = 2 * SAMPLES_PER_SECOND;
+/// The size limit for a sampled message's body. Longer bodies are truncated.
+const BODY_BYTES_MAX: usize = 16 << 10;
+
+/// A queue's message sampler for the console's live tail. Boxed, because most queues are never tailed.
+#[derive(Default)]
+pub(super) struct Tail(Option<Box<Sampler>>);
+
+#[derive(Default)]
+struct Sampler {
+    expires_ms: u64,
+    /// The number of the next sample. It starts at the current time, so numbers keep rising after a leader change.
+    next: u64,
+    /// The sampled messages, oldest first.
+    samples: VecDeque<BrowsedMessage>,
+}
+
+impl Tail {
+    /// Samples the publishes in `batches`, if the queue is being tailed.
+    pub(super) fn sample(&mut self, batches: &[u8], now_ms: u64) {
+        let Some(sampler) = &mut self.0 else { return };
+        if now_ms > sampler.expires_ms {
+            self.0 = None;
+            return;
+        }
+        for (offset, len) in publishes(batches).take(sampler.budget(now_ms)) {
+            sampler.push(&batches[offset as usize..][..len as usize], now_ms);
+        }
+    }
+
+    /// Restarts the idle timeout, and returns the samples from number `from` on and the number to ask for next.
+    pub(super) fn read(&mut self, from: u64, now_ms: u64) -> BrowsedPart {
+        let sampler = self.0.get_or_insert_with(|| Box::new(Sampler { next: now_ms, ..Sampler::default() }));
+        sampler.expires_ms = now_ms + IDLE_TIMEOUT_MS;
+        let new = sampler.samples.iter().filter(|sample| sample.number >= from);
+        BrowsedPart { messages: new.cloned().collect(), next: Some(sampler.next) }
+    }
+}
+
+impl Sampler {
+    /// How many more samples the rate limit allows now.
+    fn budget(&self, now_ms: u64) -> usize {
+        let recent = self.samples.iter().rev().take_while(|sample| sample.time_ms + 1_000 > now_ms);
+        SAMPLES_PER_SECOND.saturating_sub(recent.count())
+    }
+
+    fn push(&mut self, payload: &[u8], now_ms: u64) {
+        let Ok(stored) = Stored::decode(payload) else { return };
+        // The body is the last part of the payload.
+        let head = &payload[..payload.len() - stored.body.len()];
+        let (body, truncated_bytes) = format::truncated_body(&stored, BODY_BYTES_MAX);
+        if self.samples.len() == SAMPLES_MAX {
+            self.samples.pop_front();
+        }
+        self.samples.push_back(BrowsedMessage {
+            number: self.next,
+            state: MessageState::Ready,
+            deliveries: 0,
+            time_ms: now_ms,
+            payload: Bytes::from([head, &body].concat()),
+            truncated_bytes,
+        });
+        self.next += 1;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use warren_proto::record::{BatchWriter, Publish, SessionId};
+
+    use super::*;
+
+    #[test]
+    fn samples_are_bounded_in_rate_number_and_size() {
+        let mut batch = BatchWriter::new(SessionId { node: 1, incarnation: 1, id: 1 }, 1);
+        batch.publish(&Publish {
+            persistent: true,
+            priority: None,
+            ttl_ms: None,
+            origin: None,
+            is_moved: false,
+            is_repeat: false,
+            format: warren_proto::record::Format::Amqp091,
+            annotations: &[],
+            bcc: &[],
+            exchange: b"",
+            routing_key: b"q",
+            properties: &[0, 0],
+            body: &[vec![0; BODY_BYTES_MAX + 5].into()],
+        });
+        let batch = batch.finish();
+        let mut tail = Tail::default();
+        tail.read(0, 0);
+        for now_ms in 0..3_000 {
+            tail.sample(&batch, now_ms);
+        }
+        let sampler = tail.0.expect("the sampler has not expired");
+        assert_eq!(sampler.next, 3 * SAMPLES_PER_SECOND as u64);
+        assert_eq!(sampler.samples.len(), SAMPLES_MAX);
+        assert_eq!(sampler.samples[0].truncated_bytes, 5);
+    }
+
+    #[test]
+    fn sampling_stops_after_the_idle_timeout() {
+        let mut tail = Tail::default();
+        tail.read(0, 0);
+        tail.sample(&[], IDLE_TIMEOUT_MS);
+        assert!(tail.0.is_some());
+        tail.sample(&[], IDLE_TIMEOUT_MS + 1);
+        assert!(tail.0.is_none());
+    }
+}

@@ -1,0 +1,107 @@
+//! The actor around a [`TransientQueue`]: its mailbox, timer and clock.
+
+use std::sync::Arc;
+
+use actix::prelude::*;
+use bytes::Bytes;
+use warren_cluster::group::panic_if_told;
+use warren_directory::clock::now_ms;
+use warren_directory::contain::contain;
+use warren_directory::directory::{Directory, Inbound};
+use warren_directory::fairness::Turn;
+use warren_directory::mailbox::start_registered;
+use warren_directory::metadata::MetadataClient;
+use warren_machines::metadata::Queue;
+
+use super::{Pool, TransientQueue};
+use crate::queue::timer::{HasTimer, QueueTimer};
+
+/// The actor around a transient queue's core.
+pub struct TransientActor {
+    core: TransientQueue,
+    timer: QueueTimer,
+    turn: Turn,
+    /// For tests: the queue panics on a batch that contains these bytes.
+    panics_on: Option<Bytes>,
+}
+
+impl TransientActor {
+    /// Starts the actor of an empty queue on `arbiter`. `register` receives its address before it starts.
+    pub fn start(
+        arbiter: &ArbiterHandle,
+        queue: Arc<Queue>,
+        directory: Arc<Directory>,
+        metadata: MetadataClient,
+        pool: Arc<Pool>,
+        panics_on: Option<Bytes>,
+        register: impl FnOnce(Addr<Self>),
+    ) {
+        let (capacity, turn) = crate::queue::allowance(&queue);
+        start_registered(arbiter, capacity, register, move |_| Self {
+            core: TransientQueue::new(queue, directory, metadata, pool, now_ms()),
+            timer: QueueTimer::default(),
+            turn,
+            panics_on,
+        });
+    }
+
+    /// Calls `act` with the current time. A panic in `act` stops only this queue.
+    fn contained(&mut self, ctx: &mut Context<Self>, act: impl FnOnce(&mut Self, &mut Context<Self>, u64)) {
+        let began_ms = now_ms();
+        if let Err(panic) = contain(|| act(self, ctx, began_ms)) {
+            self.core.crashed(&panic);
+            ctx.stop();
+        }
+        if ctx.state().alive() {
+            self.turn.handled(ctx, began_ms, now_ms());
+        }
+    }
+
+    fn arm(&mut self, ctx: &mut Context<Self>, now: u64) {
+        let (due, next_check_ms) = self.core.next_wake(now);
+        self.timer.arm(ctx, due, next_check_ms, |actor, ctx| {
+            actor.contained(ctx, |actor, ctx, now| {
+                let is_due = actor.timer.needs_entry(now);
+                actor.core.wake(is_due, now);
+                actor.arm(ctx, now);
+            });
+        });
+    }
+}
+
+impl HasTimer for TransientActor {
+    fn queue_timer(&mut self) -> &mut QueueTimer {
+        &mut self.timer
+    }
+}
+
+impl Actor for TransientActor {
+    type Context = Context<Self>;
+
+    fn started(&mut self, ctx: &mut Self::Context) {
+        self.contained(ctx, |actor, ctx, now| {
+            actor.core.begin(now);
+            // Even an unused queue can have a deadline: its expiry.
+            actor.arm(ctx, now);
+        });
+    }
+}
+
+impl Handler<Inbound> for TransientActor {
+    type Result = ();
+
+    fn handle(&mut self, message: Inbound, ctx: &mut Self::Context) {
+        self.contained(ctx, |actor, ctx, now| {
+            if let Inbound::Batch { bytes, .. } = &message {
+                panic_if_told(actor.panics_on.as_deref(), bytes);
+            }
+            let ends = matches!(message, Inbound::Stop { .. });
+            actor.core.handle(message, now);
+            if ends {
+                ctx.stop();
+            } else {
+                actor.arm(ctx, now);
+            }
+        });
+    }
+}

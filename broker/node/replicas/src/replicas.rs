@@ -1,0 +1,290 @@
+//! Manages this node's replicas: the metadata replica, and the replicas of the queues that are placed on this node.
+//!
+//! ```text
+//! metadata's log ─▶ MetadataReplica ── what should be ─▶ Replicas ── starts, moves, retires, deletes ─▶ queues' actors
+//!                   (metadata.rs)                        (this file)                                       │
+//!                                                            ▲                                             │
+//!                                                            └──────────── what has become of them ────────┘
+//! ```
+//!
+//! Nothing else starts or stops a queue's actor. The metadata hold the desired state, [`Replicas`] reconciles this node
+//! with it, and the actors are registered in the [`directory`](warren_directory::directory). There is one exception: after a
+//! panic, a transient queue's actor stops itself and asks the metadata to delete the queue, because there is no log to
+//! rebuild it from.
+//!
+//! Each group is in exactly one [`State`] on this node, or it is gone:
+//!
+//! ```text
+//!                    placed here                     placed elsewhere, or abandoned by a forced recovery
+//!          gone ───────────────────▶ Running ──────────────────────────────────────────▶ Retiring
+//!           ▲                          │ queue deleted                                      │ its data is deleted
+//!           ├──────── Deleting ◀───────┘                                                    │
+//!           └───────────────────────────────────────────────────────────────────────────────┤
+//!                                    Running ◀──────────────────────────────────────────────┘ placed here again
+//! ```
+//!
+//! A replica that is not in the store is [`State::Waiting`] instead of running until this incarnation has joined its cluster.
+//!
+//! The owner is not involved in elections, which are up to the Raft group, or in membership changes during a move,
+//! which are up to its leader (`queue/placement.rs`).
+//!
+//! This file is the pure part: events in, effects out, no actor, no clock, no disk. `replicas/owner.rs` performs the
+//! effects, `replicas/actor.rs` is the actor around it all.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use warren_cluster::GroupId;
+use warren_machines::metadata::{NodeIncarnation, Placement, Queue};
+
+pub mod actor;
+pub mod exchange;
+pub mod metadata;
+pub mod orphans;
+pub mod owner;
+
+#[cfg(test)]
+mod tests;
+
+/// The state of a group on this node. A group that is gone has no state.
+#[derive(Clone, Debug)]
+pub enum State {
+    /// The store has no such replica, and the metadata may be outdated. An earlier incarnation may have deleted it with its
+    /// queue. If it began anew, it would help a replica that has missed the deletion to a majority.
+    ///
+    /// So a founder has also had no replica before it first joins, and none has to assume that it has lost a log.
+    Waiting(Arc<Queue>),
+    /// The replica's actor was started.
+    Running {
+        /// The placement epoch that brought the replica here. Earlier placements, which a restarted node replays, do
+        /// not affect it.
+        placement_epoch: u64,
+    },
+    /// The replica was removed from its group, and its data is being deleted. No other replica of the group may start
+    /// here before that is done.
+    Retiring {
+        /// What to do once the data is deleted.
+        next: Next,
+    },
+    /// The queue was deleted, and its actor deletes the data. When this incarnation joins its cluster, it deletes
+    /// leftover data from the store; this state makes it skip the group. After that, the state is not used.
+    Deleting,
+}
+
+/// What follows once a removed replica's data is deleted.
+#[derive(Clone, Debug)]
+pub enum Next {
+    /// The queue is no longer placed on this node: no new replica starts here.
+    Nothing,
+    /// The queue was placed here again: a new replica starts.
+    Start(Arc<Queue>),
+    /// The queue was deleted: also delete the Raft state that a retired replica leaves for a later one.
+    Delete,
+}
+
+/// The epochs that this node has stored for a replica that was not retired.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Stored {
+    /// The latest placement epoch that the replica knew.
+    pub placement_epoch: u64,
+    /// The latest forced recovery that the replica knew.
+    pub recovery_epoch: u64,
+}
+
+/// An input to [`Replicas`]: a metadata change, or the completed deletion of a replica's data.
+#[derive(Clone, Debug)]
+pub enum Event {
+    /// A queue's placement according to the metadata. The queue may be new, and the placement may be unchanged.
+    Placed {
+        /// The queue's metadata, including its placement.
+        queue: Arc<Queue>,
+        /// The state of the queue's replica in this node's store, if there is one.
+        stored: Option<Stored>,
+    },
+    /// The queue's settings have changed.
+    Configured(Arc<Queue>),
+    /// The queue was deleted.
+    Deleted(GroupId),
+    /// This incarnation has joined its cluster and applied all earlier metadata changes.
+    Joined {
+        /// The groups in the store, each with its queue from the metadata; `None` if the queue was deleted.
+        stored: Vec<(GroupId, Option<Arc<Queue>>)>,
+    },
+    /// The data of a removed replica is deleted.
+    Retired(GroupId),
+}
+
+/// An action for a group. The owner performs the effects in the order in which they are returned.
+#[derive(Clone, Debug)]
+pub enum Effect {
+    /// Start the actor of the queue.
+    Start(Arc<Queue>),
+    /// Send the queue's placement to its actor.
+    Place(Arc<Queue>),
+    /// Send the queue's settings to its actor.
+    Configure(Arc<Queue>),
+    /// The actor ends and deletes the replica's data. [`Event::Retired`] must follow.
+    Retire(GroupId),
+    /// Like [`Effect::Retire`], for a stored replica that has no actor.
+    RetireStored(GroupId),
+    /// The queue was deleted: tell its sessions, and have its actor, if there is one, delete all data.
+    Delete(GroupId),
+    /// Delete everything that the store holds of a group without an actor.
+    DeleteStored(GroupId),
+    /// A forced recovery abandoned this node's replica. Tell the queue's other replicas, so that their leader checks
+    /// its sessions again: the abandoned replica may have been the only one to learn that some of them ended.
+    AnnounceAbandoned(Arc<Queue>),
+}
+
+/// The core that decides when this node starts, moves, retires and deletes its queue replicas.
+#[derive(Debug)]
+pub struct Replicas {
+    node_incarnation: NodeIncarnation,
+    groups: BTreeMap<GroupId, State>,
+    has_joined: bool,
+}
+
+impl Replicas {
+    /// The state at startup, without any replicas.
+    pub fn new(node_incarnation: NodeIncarnation) -> Self {
+        Self { node_incarnation, groups: BTreeMap::new(), has_joined: false }
+    }
+
+    /// The group's state on this node; `None` if it is gone.
+    pub fn state(&self, group: GroupId) -> Option<&State> {
+        self.groups.get(&group)
+    }
+
+    /// Handles an event and appends its effects to `out`.
+    pub fn handle(&mut self, event: Event, out: &mut Vec<Effect>) {
+        match event {
+            Event::Placed { queue, stored } => self.placed(queue, stored, out),
+            Event::Configured(queue) => match self.groups.get_mut(&queue.group) {
+                Some(State::Running { .. }) => out.push(Effect::Configure(queue)),
+                Some(State::Waiting(next) | State::Retiring { next: Next::Start(next) }) => *next = queue,
+                Some(State::Retiring { .. } | State::Deleting) | None => {}
+            },
+            Event::Deleted(group) => self.deleted(group, out),
+            Event::Joined { stored } => self.joined(stored, out),
+            Event::Retired(group) => {
+                if let Some(State::Retiring { next }) = self.groups.remove(&group) {
+                    match next {
+                        Next::Nothing => {}
+                        Next::Start(queue) => self.start(queue, None, out),
+                        Next::Delete => out.push(Effect::DeleteStored(group)),
+                    }
+                }
+            }
+        }
+    }
+
+    fn placed(&mut self, queue: Arc<Queue>, stored: Option<Stored>, out: &mut Vec<Effect>) {
+        let group = queue.group;
+        let is_here = match &queue.placement {
+            Placement::Replicated { replicas, .. } => {
+                replicas.contains(&self.node_incarnation.node) && !queue.is_lost()
+            }
+            Placement::Transient { home } => *home == self.node_incarnation,
+        };
+        let is_abandoned = self.is_abandoned(&queue, stored);
+        if is_abandoned {
+            out.push(Effect::AnnounceAbandoned(queue.clone()));
+        }
+        match self.groups.get_mut(&group) {
+            // A later placement must not revive an abandoned replica, so a new one replaces it.
+            None if is_here && is_abandoned => {
+                let next = Next::Start(queue);
+                self.groups.insert(group, State::Retiring { next });
+                out.push(Effect::RetireStored(group));
+            }
+            None if is_here => self.start(queue, stored, out),
+            None => {}
+            Some(State::Waiting(next)) if is_here => *next = queue,
+            Some(State::Waiting(_)) => drop(self.groups.remove(&group)),
+            Some(state @ State::Running { .. }) if is_here && is_abandoned => {
+                let next = Next::Start(queue);
+                *state = State::Retiring { next };
+                out.push(Effect::Retire(group));
+            }
+            Some(State::Running { .. }) if is_here => {
+                out.extend((!queue.is_transient()).then(|| Effect::Place(queue)));
+            }
+            // A replayed placement removed the replica, but a later one, not applied yet, added it again.
+            Some(State::Running { placement_epoch }) if queue.placement_epoch() < *placement_epoch => {}
+            Some(state @ State::Running { .. }) => {
+                let next = Next::Nothing;
+                *state = State::Retiring { next };
+                out.push(Effect::Retire(group));
+            }
+            Some(State::Retiring { next }) => {
+                *next = match is_here {
+                    true => Next::Start(queue),
+                    false => Next::Nothing,
+                };
+            }
+            // Group ids are never reused, so a placement of a deleted queue can be ignored.
+            Some(State::Deleting) => {}
+        }
+    }
+
+    /// Whether a forced recovery abandoned the replica that is stored here.
+    fn is_abandoned(&self, queue: &Queue, stored: Option<Stored>) -> bool {
+        let survived = queue.recovery_epoch() == 0 || queue.founders().contains(&self.node_incarnation.node);
+        !survived && stored.is_some_and(|stored| stored.recovery_epoch < queue.recovery_epoch())
+    }
+
+    fn start(&mut self, queue: Arc<Queue>, stored: Option<Stored>, out: &mut Vec<Effect>) {
+        if stored.is_none() && !self.has_joined {
+            tracing::debug!("a new replica waits until this node has joined");
+            return drop(self.groups.insert(queue.group, State::Waiting(queue)));
+        }
+        // The stored replica may stem from a later placement than the one that is being replayed.
+        let placement_epoch = stored.map_or_else(|| queue.placement_epoch(), |stored| stored.placement_epoch);
+        let before = self.groups.insert(queue.group, State::Running { placement_epoch });
+        assert!(before.is_none(), "a node has one replica of a group at a time");
+        out.push(Effect::Start(queue));
+    }
+
+    fn deleted(&mut self, group: GroupId, out: &mut Vec<Effect>) {
+        out.push(Effect::Delete(group));
+        match self.groups.remove(&group) {
+            Some(State::Running { .. } | State::Deleting) => {
+                if !self.has_joined {
+                    self.groups.insert(group, State::Deleting);
+                }
+            }
+            Some(State::Retiring { .. }) => {
+                let next = Next::Delete;
+                self.groups.insert(group, State::Retiring { next });
+            }
+            Some(State::Waiting(_)) | None => out.push(Effect::DeleteStored(group)),
+        }
+    }
+
+    fn joined(&mut self, stored: Vec<(GroupId, Option<Arc<Queue>>)>, out: &mut Vec<Effect>) {
+        self.has_joined = true;
+        for (group, queue) in stored {
+            if self.groups.contains_key(&group) {
+                continue;
+            }
+            match queue {
+                // The queue was deleted while this node was away.
+                None => out.push(Effect::DeleteStored(group)),
+                Some(queue) if queue.replicas().contains(&self.node_incarnation.node) => {}
+                // The replica was moved to another node while this one was away.
+                Some(_) => {
+                    let next = Next::Nothing;
+                    self.groups.insert(group, State::Retiring { next });
+                    out.push(Effect::RetireStored(group));
+                }
+            }
+        }
+        for (group, state) in std::mem::take(&mut self.groups) {
+            match state {
+                State::Waiting(queue) => self.start(queue, None, out),
+                State::Deleting => {}
+                State::Running { .. } | State::Retiring { .. } => drop(self.groups.insert(group, state)),
+            }
+        }
+    }
+}

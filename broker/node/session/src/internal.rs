@@ -1,0 +1,278 @@
+//! A client within the broker: a session without a socket. The HTTP API, replays, shovels and federation links use it, so
+//! their permissions, limits, error texts and statistics are the same as for any client.
+//!
+//! ```text
+//!  owner ── Client ──▶ State: Session ◀── task ◀──▶ queues, the metadata, statistics
+//! ```
+//!
+//! The owner starts a request in the [`State`] and waits there for the result. The [`task`] does the IO. It outlives the
+//! owner, so the session ends in order even if an HTTP client disconnects.
+
+use std::net::IpAddr;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::sync::OwnedSemaphorePermit;
+use tokio::time::{Instant, timeout_at};
+use warren_directory::alarms::Alarms;
+use warren_machines::auth::Principal;
+use warren_machines::metadata::Kind;
+use warren_model::message::content::Content;
+use warren_model::types::ShortStr;
+use warren_proto::queue::BridgeNote;
+use warren_proto::record::{Delivery, Origin, Outcome as Settlement, Publish};
+
+pub use self::state::{Reply, State};
+use self::task::Handle;
+use crate::session::host::Shared;
+use crate::session::{Answer, Confirm, Reason, Refusal, Request, Tags};
+
+mod state;
+mod task;
+
+/// The timeout for each reply. A publish that cannot be committed is nacked shortly before this timeout.
+const REPLY_TIMEOUT: Duration = Duration::from_secs(35);
+
+/// A session with one channel, with confirms. Dropping it ends the session.
+pub struct Client {
+    handle: Rc<Handle>,
+    alarms: Arc<Alarms>,
+    _permit: Option<OwnedSemaphorePermit>,
+}
+
+/// A message from a get or from a delivery.
+#[derive(Debug)]
+pub struct Received {
+    pub delivery_tag: u64,
+    /// For a get, the number of ready messages left in the queue.
+    pub message_count: u64,
+    pub delivery: Delivery,
+    kind: Kind,
+}
+
+impl Received {
+    pub fn content(&self) -> Content<'_> {
+        Content::of(&self.delivery, self.kind, None).expect("the ledger has read it")
+    }
+}
+
+/// A message to publish.
+#[derive(Clone, Debug, Default)]
+pub struct Outgoing {
+    pub exchange: ShortStr,
+    pub routing_key: ShortStr,
+    /// The encoded properties. Without them, `body` is an encoded AMQP 1.0 message.
+    pub properties: Option<Bytes>,
+    pub body: Bytes,
+    /// Set if a shovel or federation link passes the message on. Its user id is then not checked.
+    pub forwarded: Option<Forwarded>,
+}
+
+#[derive(Clone, Debug, Default)]
+pub struct Forwarded {
+    /// The only queue that gets the message, whatever its exchange and routing keys are.
+    pub queue: Option<ShortStr>,
+    /// See [`Publish`] for these two.
+    pub origin: Option<Origin>,
+    pub is_repeat: bool,
+    pub note: Option<Box<BridgeNote>>,
+    pub queues: Queues,
+}
+
+/// Which queues get a forwarded message, by their group ids.
+#[derive(Clone, Debug, Default)]
+pub enum Queues {
+    /// All that it is routed to.
+    #[default]
+    All,
+    /// These are left out, and reported as full.
+    Except(Vec<u64>),
+    Only(u64),
+}
+
+impl Client {
+    /// Opens a session on this thread, for a user whom the caller has authenticated. It ends when that login
+    /// expires. For limits, it counts as one connection with one channel.
+    pub async fn open(
+        shared: &Arc<Shared>,
+        (user, peer): (Arc<Principal>, IpAddr),
+        vhost: &str,
+        permit: Option<OwnedSemaphorePermit>,
+    ) -> Result<Self, Refusal> {
+        shared.metadata.catch_up().await;
+        let client =
+            Self { handle: Handle::start(shared, user, peer), alarms: Arc::clone(&shared.alarms), _permit: permit };
+        client.update(|state| {
+            state.session.open(vhost);
+            Ok(())
+        })?;
+        client.wait(State::take_reply).await??;
+        Ok(client)
+    }
+
+    /// Makes a request to the session and waits for its answer.
+    pub async fn ask(&mut self, request: Request<'_>) -> Result<Answer, Refusal> {
+        self.update(|state| state.start(request))?;
+        match self.wait(State::take_reply).await?? {
+            Reply::Answer(answer) => Ok(answer),
+            Reply::Message(_) => Err(unavailable("the queue answered with an unexpected message")),
+        }
+    }
+
+    /// Takes the next message; `None` if there is none.
+    pub async fn get(&mut self, queue: &str, no_ack: bool) -> Result<Option<Received>, Refusal> {
+        self.update(|state| state.start(Request::Get { queue, no_ack }))?;
+        match self.wait(State::take_reply).await?? {
+            Reply::Message(received) => Ok(Some(*received)),
+            Reply::Answer(_) => Ok(None),
+        }
+    }
+
+    /// Waits until memory limits and alarms allow it, publishes a message, and returns whether it was routed. The
+    /// message is only safe once [`Client::confirm`] has confirmed it. Sequence numbers start at 1.
+    pub async fn publish(&mut self, message: &Outgoing) -> Result<bool, Refusal> {
+        self.update(|state| state.session.check_body_size(message.body.len() as u64))?;
+        self.wait_for_room(message.body.len()).await?;
+        self.update(|state| state.publish(message))?;
+        self.sent().await?;
+        self.handle.with(|state| !state.take_unrouted())
+    }
+
+    /// Like [`Client::publish`], but writes a message from another queue straight into `queue`.
+    pub async fn put(&mut self, queue: &str, message: Publish<'_>) -> Result<(), Refusal> {
+        self.wait_for_room(message.payload_len()).await?;
+        self.update(|state| state.put(queue, message))?;
+        self.sent().await
+    }
+
+    /// Waits while the last message waits for the user's backend or the node's lease.
+    async fn sent(&self) -> Result<(), Refusal> {
+        self.wait(State::take_sent).await?
+    }
+
+    /// Whether memory limits and alarms allow the next message, of `size` bytes. If not, ask again after a
+    /// [turn](Client::turned).
+    pub fn has_room(&self, size: usize) -> Result<bool, Refusal> {
+        self.handle.with(|state| {
+            if state.announce(size) {
+                self.handle.wake_task.notify_one();
+            }
+            state.has_room() && !self.alarms.active().is_any()
+        })
+    }
+
+    async fn wait_for_room(&self, size: usize) -> Result<(), Refusal> {
+        self.has_room(size)?;
+        self.wait(|state| (state.has_room() && !self.alarms.active().is_any()).then_some(())).await
+    }
+
+    /// The alarm that blocks publishers, if there is one.
+    pub fn alarm(&self) -> Option<&'static str> {
+        let active = self.alarms.active();
+        active.is_any().then(|| active.reason())
+    }
+
+    /// Waits for the session's next turn, in which confirms, deliveries, room or a failure may arrive.
+    pub async fn turned(&self) {
+        self.handle.wake_owner.notified().await;
+    }
+
+    /// Fails if the broker has ended the session.
+    pub fn check(&self) -> Result<(), Refusal> {
+        self.handle.with(|state| state.check_failure())?
+    }
+
+    /// Waits for the next confirm.
+    pub async fn confirm(&mut self) -> Result<Confirm, Refusal> {
+        self.wait(State::take_confirm).await
+    }
+
+    /// Starts the session's only consumer, which moves messages and has to settle them. It has no prefetch limit, but
+    /// the queue sends more only as they are taken.
+    pub async fn consume(&mut self, queue: &str, tag: &str) -> Result<(), Refusal> {
+        self.update(|state| state.consume(queue, tag, Default::default(), true, None))?;
+        self.wait(State::take_reply).await?.map(drop)
+    }
+
+    /// Waits for the consumer's next delivery; `None` if none arrives in time.
+    pub async fn delivery(&mut self, within: Duration) -> Result<Option<Received>, Refusal> {
+        self.wait_within(within, State::take_delivery).await
+    }
+
+    /// Settles deliveries without waiting for their queue.
+    pub fn settle(&mut self, tags: Tags, outcome: Settlement) -> Result<(), Refusal> {
+        self.update(|state| state.settle(tags, outcome))
+    }
+
+    /// Ends the consumer, requeues all unsettled messages, and closes the session. Unlike a plain close, this does not
+    /// count as a failed delivery of those messages.
+    pub async fn requeue_and_close(self) -> Result<(), Refusal> {
+        self.update(State::requeue_all)?;
+        self.wait(|state| state.session.is_drained().then_some(())).await?;
+        self.close().await
+    }
+
+    /// Ends the session. Waits for a limited time until the queues have applied everything that it has sent.
+    pub async fn close(self) -> Result<(), Refusal> {
+        self.update(|state| {
+            state.close();
+            Ok(())
+        })?;
+        self.wait(|state| state.session.is_over().then_some(())).await
+    }
+
+    /// Takes what has arrived in the session's [`State`], also after a failure.
+    pub fn take<T>(&self, take: impl FnOnce(&mut State) -> Option<T>) -> Option<T> {
+        self.handle.with(take).ok()?.inspect(|_| self.handle.wake_task.notify_one())
+    }
+
+    /// Applies `change` to the session's [`State`] and wakes the background task. Fails if the session has failed.
+    pub fn update<T>(&self, change: impl FnOnce(&mut State) -> Result<T, Refusal>) -> Result<T, Refusal> {
+        self.handle.wake_task.notify_one();
+        self.handle.with(|state| {
+            state.check_failure()?;
+            change(state)
+        })?
+    }
+
+    async fn wait<T>(&self, poll: impl FnMut(&mut State) -> Option<T>) -> Result<T, Refusal> {
+        let found = self.wait_within(REPLY_TIMEOUT, poll).await?;
+        found.ok_or_else(|| unavailable("the cluster does not answer in time"))
+    }
+
+    /// Calls `poll` now and after each turn of the session, until `poll` returns `Some` or the session fails. Returns
+    /// `None` on timeout.
+    async fn wait_within<T>(
+        &self,
+        within: Duration,
+        mut poll: impl FnMut(&mut State) -> Option<T>,
+    ) -> Result<Option<T>, Refusal> {
+        // An owner that never has to wait must still let the task and other requests run.
+        tokio::task::coop::consume_budget().await;
+        let deadline = Instant::now() + within;
+        loop {
+            if let Some(found) = self.handle.with(&mut poll)? {
+                self.handle.wake_task.notify_one();
+                return Ok(Some(found));
+            }
+            self.handle.with(|state| state.check_failure())??;
+            if timeout_at(deadline, self.handle.wake_owner.notified()).await.is_err() {
+                return Ok(None);
+            }
+        }
+    }
+}
+
+impl Drop for Client {
+    fn drop(&mut self) {
+        // Ignore the error: it only occurs after a panic, which has ended the session.
+        drop(self.handle.with(State::close));
+        self.handle.wake_task.notify_one();
+    }
+}
+
+fn unavailable(text: impl Into<String>) -> Refusal {
+    Refusal::new(Reason::InternalError, text)
+}

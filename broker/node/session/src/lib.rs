@@ -1,0 +1,6 @@
+//! What a client can do, whatever its protocol: log in, declare, publish, consume.
+
+pub mod internal;
+pub mod logins;
+pub mod passwords;
+pub mod session;

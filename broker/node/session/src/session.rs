@@ -1,0 +1,417 @@
+//! A client's life in the broker, whatever protocol it speaks: login, limits, requests, the queues' events, the end.
+//!
+//! ```text
+//!  bytes ──▶ Protocol ──requests──▶ Session ──batches──▶ queues, through their leaders
+//!  output ◀──        ◀──Events───          ──Effects──▶ the metadata, other sessions
+//! ```
+//!
+//! A [`Session`] belongs to one user in one virtual host, and checks that user's permissions. It is a plain struct: a
+//! shell [drives](Drive) it in turns, passes in the time and the cluster's events, and performs its [`Effect`]s. During
+//! a turn it sees one unchanging snapshot of the metadata.
+//!
+//! A *channel* is an ordered sequence of [`Request`]s, publishes and settlements. These are all public methods, and only
+//! the last row is not for protocols:
+//!
+//! | for | methods |
+//! |---|---|
+//! | facts | `limits` `endpoints` `vhost` `catalog` `is_catalog_outdated` `now_ms` `random_name` |
+//! | the start and the end | `phase` `greeting` `introduce` `log_in` `tune` `open` `renew` `end` |
+//! | bytes and pace | `takes_input` `pause_input` `output_mut` `output_len` `add_work` `may_work` `requests_max` |
+//! | channels | `open_channel` `request` `check` `close_channel` `drop_channel` |
+//! | publishing | `is_alarmed` `block` `announce` `publish` `take_confirms` |
+//! | consuming | `consume` `consume_replies` `grant` `detach` `deliver` `next_tag` `count_untaken` `is_untaken_full` `settle` |
+//! | MQTT | `certificate` `identify_client` `inbox` `order` `retain`, `limited_queues` `count_deliveries` |
+//! | a shell, also a simulated one | `new` `id` `on_event` `complete` `on_tick` `on_lost` `set_alarms` `take_effects` `output` `on_written` `wants_input` `hold` `decide_reading` `end_turn` `has_logged_in` `is_drained` `is_over` `work` `unsettled_bytes` |
+//!
+//! Arguments and properties have the types of [`warren_model::types`].
+
+use std::collections::VecDeque;
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use rand::RngCore as _;
+use rand::rngs::StdRng;
+use rustc_hash::FxHashMap;
+use warren_directory::direct_reply::{Registry, RegistryHandle, Reply, Token};
+use warren_directory::statistics::SessionTally;
+use warren_machines::auth::{BackendPair, Claim, Principal, Rights};
+use warren_machines::metadata::{Catalog, Change, Queue, View};
+pub use warren_machines::queue::client::NackCause;
+use warren_machines::queue::client::{ChannelId, QueueNotice, RequestKind};
+use warren_model::name::{UserName, VhostName};
+pub use warren_model::refusal::{Reason, Refusal};
+use warren_proto::queue::Get;
+use warren_proto::record::{Command, SessionId};
+
+pub use self::access::Need;
+pub use self::certificate::Certificate;
+pub use self::confirm::Confirm;
+use self::consume::Consumer;
+use self::counts::{ConnectionCounts, CountedConnection};
+pub use self::events::{Completion, Event};
+pub use self::grants::Asking;
+use self::history::HistoryReads;
+pub use self::ledger::Parcel;
+pub use self::life::{End, Phase};
+pub use self::limits::Limits;
+pub use self::memory::Buffered;
+pub use self::mqtt::{Expect, Order};
+pub use self::opening::Greeting;
+use self::operation::{DONE, Operation, Progress, Step};
+pub use self::protocol::{Drive, Name, Offer, Protocol};
+pub use self::queues::BatchSender;
+pub use self::queues::{OutputBacklog, Queues};
+use self::replies::RepliesInTransit;
+pub use self::request::{Answer, Request};
+use self::routes::Routes;
+pub use self::settle::Modification;
+pub use self::unacked::Tags;
+pub use self::undecided::decided;
+
+mod access;
+mod back_pressure;
+pub mod catch_up;
+mod certificate;
+mod confirm;
+pub mod consume;
+pub mod counts;
+pub mod deferred;
+pub mod describe;
+mod events;
+mod grants;
+mod history;
+pub mod hold;
+pub mod host;
+mod io;
+pub mod leaders;
+mod ledger;
+pub mod life;
+pub mod limits;
+mod memory;
+mod migration;
+mod mqtt;
+mod opening;
+mod operation;
+pub mod outflow;
+mod prefetch;
+mod protocol;
+pub mod publish;
+mod queues;
+mod renewal;
+pub mod replies;
+mod request;
+mod routes;
+mod settle;
+mod stream;
+pub mod topology;
+pub mod trace;
+mod transaction;
+mod unacked;
+mod undecided;
+
+/// The capacity that a session's buffers keep between turns.
+const KEPT_SLOTS: usize = 64;
+
+/// Where and when a client has connected.
+#[derive(Clone, Copy, Debug)]
+pub struct Endpoints {
+    /// The client's address.
+    pub peer: SocketAddr,
+    /// This node's address.
+    pub local: SocketAddr,
+    /// In milliseconds since 1970.
+    pub connected_at_ms: u64,
+}
+
+/// The connection's name: `peer -> local`.
+impl std::fmt::Display for Endpoints {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(formatter, "{} -> {}", self.peer, self.local)
+    }
+}
+
+/// What the sessions of a node know of each other.
+#[derive(Clone, Default)]
+pub struct Neighbours {
+    pub counts: Arc<ConnectionCounts>,
+    pub replies: Arc<Registry>,
+    pub publish_counts: Arc<catch_up::PublishCounts>,
+}
+
+/// An action that the shell must perform for the session. Most have a [`Completion`].
+#[derive(Debug)]
+pub enum Effect {
+    /// Propose a change to the metadata group, for this channel.
+    Submit(ChannelId, Box<Change>),
+    /// Wait until all nodes route by what this node's catalog has. It is completed as a `Submit` is.
+    PutInForce(ChannelId),
+    /// Tell these queues (by group id) that the session has ended. Nothing may be sent to them after that.
+    EndSession(Vec<u64>),
+    /// Delete the session's exclusive queues.
+    EndExclusive,
+    /// Send a direct reply to its requester.
+    Reply(Box<Reply>),
+    /// Ask the other nodes how many connections and channels they count for the session's virtual host and user, before
+    /// the connection (`None`) or this channel is opened.
+    CountConnections(Option<ChannelId>),
+    /// Find out who the client is, by the chain of backends.
+    LogIn(Box<Claim>),
+    /// Check a new token, with these backends only.
+    Renew(BackendPair, Box<Claim>),
+    /// Ask the user's backend for a permission in the session's virtual host.
+    Ask(Box<Asking>),
+    /// Wait until all connections of this node have read what their clients had sent. See [`catch_up`].
+    CatchUp(ChannelId),
+    /// Ask another node whether the channel that this reply-to name stands for still consumes direct replies.
+    AskReply(ChannelId, Token),
+}
+
+/// One client's state, but for that of its protocol.
+pub struct Session {
+    limits: Arc<Limits>,
+    id: SessionId,
+    endpoints: Endpoints,
+    now_ms: u64,
+    phase: Phase,
+    /// When the socket is closed if the handshake or the close has not finished.
+    deadline_ms: Option<u64>,
+    ending: life::Ending,
+    login: opening::Login,
+    /// Why the shell has to end the relay, in [`Phase::Relayed`].
+    pub relay_end: Option<String>,
+    /// Has no permissions before the login.
+    principal: Arc<Principal>,
+    /// The principal's name as logs, errors and listings show it. Nothing is looked up by it.
+    user: UserName,
+    renewal: Option<renewal::Renewal>,
+    vhost: VhostName,
+    io: io::Io,
+    memory: memory::Memory,
+    counts: Arc<ConnectionCounts>,
+    /// Includes this session in `counts` while its virtual host is open.
+    counted: Option<CountedConnection>,
+    ledgers: ledger::Ledgers,
+    /// For a client that forwards messages: the publishes that a queue has refused. They are confirmed all the same.
+    pub(crate) misses: Option<VecDeque<(u64, NackCause)>>,
+    /// The request that each channel waits for.
+    operations: FxHashMap<ChannelId, Operation>,
+    /// When the first [`Operation::FindRequester`] times out.
+    requester_deadline_ms: Option<u64>,
+    /// What the protocol has not got yet: these events, then those of `arrived`.
+    events: VecDeque<Event>,
+    arrived: Option<events::Arrived>,
+    /// A reusable buffer.
+    notices: Vec<QueueNotice>,
+    queues: Queues,
+    /// By their ids, which the session assigns.
+    consumers: FxHashMap<u32, Consumer>,
+    effects: Vec<Effect>,
+    /// Number of changes that were proposed to the metadata group and have no outcome yet.
+    submitted: u32,
+    replies: RegistryHandle,
+    replies_in_transit: RepliesInTransit,
+    /// The session has declared at least one exclusive queue, which must be deleted when it ends.
+    owns_exclusive: bool,
+    /// Cost of this turn: the routing steps of [`Work`](warren_model::exchange::Work), plus one for each queue that a
+    /// message went to, and for each delivery or consumer that a request visited.
+    work: u32,
+    /// The firehose is on for the virtual host, see [`trace`]. Read once per turn.
+    is_traced: bool,
+    /// Counters for the node's statistics.
+    tally: SessionTally,
+    /// Large messages that were not yet sent to all their queues.
+    deferred: deferred::Deferred,
+    history_reads: HistoryReads,
+    page: Option<Box<mqtt::Page>>,
+    routes: Routes,
+    /// Queues that this session knows are deleted, because it had a consumer on them. Routing skips them while the
+    /// metadata still contain them.
+    ended_queues: Vec<u64>,
+    view: View,
+    catalog: Option<Arc<Catalog>>,
+    rng: StdRng,
+    next_consumer: u32,
+    /// The number of queues, exchanges and bindings that the session has created. Large ones count several times.
+    declarations: usize,
+    permissions: access::Permissions,
+}
+
+impl Session {
+    /// The session of a client that has just connected.
+    pub fn new(
+        limits: Arc<Limits>,
+        neighbours: &Neighbours,
+        id: SessionId,
+        endpoints: Endpoints,
+        view: View,
+        rng: StdRng,
+        now_ms: u64,
+    ) -> Self {
+        let mut queues = Queues::new(id);
+        queues.speculates = true;
+        queues.publish_counts = Arc::clone(&neighbours.publish_counts);
+        Self {
+            deadline_ms: Some(now_ms + limits.handshake_timeout_ms),
+            memory: memory::Memory::new(&limits),
+            limits,
+            id,
+            endpoints,
+            now_ms,
+            phase: Phase::Starting,
+            ending: life::Ending::No,
+            login: opening::Login::default(),
+            relay_end: None,
+            principal: Arc::new(Principal { rights: Rights::Scopes(Default::default()), ..Principal::broker() }),
+            user: UserName::default(),
+            renewal: None,
+            vhost: VhostName::default(),
+            io: io::Io::default(),
+            counts: Arc::clone(&neighbours.counts),
+            counted: None,
+            ledgers: ledger::Ledgers::default(),
+            misses: None,
+            operations: FxHashMap::default(),
+            requester_deadline_ms: None,
+            events: VecDeque::new(),
+            arrived: None,
+            notices: Vec::new(),
+            queues,
+            consumers: FxHashMap::default(),
+            declarations: 0,
+            effects: Vec::new(),
+            submitted: 0,
+            replies: RegistryHandle::new(Arc::clone(&neighbours.replies)),
+            replies_in_transit: RepliesInTransit::default(),
+            owns_exclusive: false,
+            work: 0,
+            is_traced: false,
+            tally: SessionTally::default(),
+            deferred: deferred::Deferred::default(),
+            history_reads: HistoryReads::default(),
+            page: None,
+            routes: Routes::default(),
+            ended_queues: Vec::new(),
+            view,
+            catalog: None,
+            rng,
+            next_consumer: 1,
+            permissions: access::Permissions::default(),
+        }
+    }
+
+    pub fn id(&self) -> SessionId {
+        self.id
+    }
+
+    pub fn vhost(&self) -> &str {
+        &self.vhost
+    }
+
+    pub fn endpoints(&self) -> Endpoints {
+        self.endpoints
+    }
+
+    #[inline]
+    pub fn limits(&self) -> &Limits {
+        &self.limits
+    }
+
+    /// The time of this turn, on the shell's clock.
+    #[inline]
+    pub fn now_ms(&self) -> u64 {
+        self.now_ms
+    }
+
+    /// The effects that the shell has to perform.
+    pub fn take_effects(&mut self) -> Vec<Effect> {
+        std::mem::take(&mut self.effects)
+    }
+
+    /// Begins a turn. The metadata are read anew in it.
+    fn begin_turn(&mut self, now_ms: u64) {
+        self.now_ms = now_ms;
+        (self.io.has_lease, self.io.has_given_up) = (self.view.lease().is_held(), self.view.has_given_up());
+        self.io.reached = self.view.served();
+        self.catalog = None;
+        self.permissions.is_current = false;
+        self.is_traced = self.limits.traces.contains(&self.vhost);
+        self.routes.validate(self.view.routing_version());
+    }
+
+    /// Ends a turn. Drops its snapshot of the metadata: an idle session would keep outdated metadata in memory.
+    pub fn end_turn(&mut self) {
+        self.catalog = None;
+        self.work = 0;
+        // No budget counts these buffers, so a burst must not leave them large.
+        self.operations.shrink_to(KEPT_SLOTS);
+        self.events.shrink_to(KEPT_SLOTS);
+        self.notices.shrink_to(KEPT_SLOTS);
+        self.replies_in_transit.update(&self.effects, self.now_ms);
+    }
+
+    /// Frees the buffers and caches that only an active client needs.
+    fn shrink(&mut self) {
+        self.operations.shrink_to_fit();
+        self.events.shrink_to_fit();
+        self.notices.shrink_to_fit();
+        self.permissions.granted = VecDeque::new();
+        self.routes.trim(0);
+        self.queues.shrink();
+        if self.io.output.is_empty() {
+            self.io.output = Default::default();
+        }
+    }
+
+    /// Adds to the cost of this turn.
+    pub fn add_work(&mut self, steps: usize) {
+        self.work = self.work.saturating_add(u32::try_from(steps).unwrap_or(u32::MAX));
+    }
+
+    /// The cost of this turn so far.
+    pub fn work(&self) -> u32 {
+        self.work
+    }
+
+    /// The snapshot of the metadata that this turn uses.
+    pub fn catalog(&mut self) -> Arc<Catalog> {
+        let view = &self.view;
+        Arc::clone(self.catalog.get_or_insert_with(|| view.catalog()))
+    }
+
+    /// `prefix` followed by 22 random characters of the URL-safe base64 alphabet.
+    pub fn random_name(&mut self, prefix: &str) -> String {
+        format!("{prefix}{}", URL_SAFE_NO_PAD.encode(self.random_bytes()))
+    }
+
+    /// A random number for the routing of one message: exchanges that choose a binding at random use it.
+    pub(crate) fn random_number(&mut self) -> u64 {
+        self.rng.next_u64()
+    }
+
+    pub(crate) fn random_bytes(&mut self) -> [u8; 16] {
+        let mut bytes = [0; 16];
+        self.rng.fill_bytes(&mut bytes);
+        bytes
+    }
+
+    /// Sends a basic.get, or else asks for the queue's counts. A durable queue may answer without a write.
+    fn read(&mut self, queue: &Queue, channel: ChannelId, get: Option<Get>) {
+        match get {
+            _ if !queue.is_transient() => self.queues.client(queue.group).read(channel, get, self.now_ms),
+            Some(get) => self.ask(queue.group, channel, RequestKind::Get, &Command::Get(get)),
+            None => self.ask(queue.group, channel, RequestKind::Stat, &Command::Stat),
+        }
+    }
+
+    /// Sends a command that expects a reply to a queue. The reply is passed to `channel`.
+    pub(crate) fn ask(&mut self, group: u64, channel: ChannelId, asked: RequestKind, command: &Command<'_>) {
+        self.queues.client(group).ask(channel, asked, command, self.now_ms);
+    }
+}
+
+/// Refuses a request that is invalid in itself or conflicts with the current state.
+fn precondition<T>(text: impl Into<String>) -> Result<T, Refusal> {
+    Err(Refusal::new(Reason::PreconditionFailed, text))
+}

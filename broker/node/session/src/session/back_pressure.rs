@@ -1,0 +1,189 @@
+//! Back-pressure for many publishers that are together faster than the node's queues.
+//!
+//! Each connection has a limit for unapplied commands, but hundreds of connections would still fill the node. A large
+//! message also cannot be paused halfway without holding its memory. So while the node has too many bytes in flight,
+//! connections with more than their share are not read, and large messages wait at their start until there is room.
+
+use warren_directory::budget::{HeldMemory, NodeMemory};
+
+use super::limits::{ADMISSION_POLL_MS, ADMISSION_WAIT_MS, RESERVATION_BYTES_MIN, RESERVATION_MS, STALLED_MS};
+
+/// One connection's part of the node's publishes in flight.
+#[derive(Debug)]
+pub(super) struct BackPressure {
+    in_flight: HeldMemory,
+    unapplied_bytes: usize,
+    /// The last time that a queue applied commands of this connection, or that the connection had none outstanding.
+    progress_ms: u64,
+    large_message: LargeMessage,
+    is_paused: bool,
+}
+
+/// The large message that the client is sending.
+#[derive(Clone, Copy, Debug)]
+enum LargeMessage {
+    None,
+    /// The message waits for room in the node's limit on publishes in flight, and checks only at intervals. Otherwise
+    /// the connections whose publishes have just been applied would always get the room first.
+    Waiting {
+        size: usize,
+        since_ms: u64,
+        check_ms: u64,
+    },
+    /// The message's whole size is reserved. The client may never send the rest, so the reservation expires unless the
+    /// body keeps arriving.
+    Admitted {
+        size: usize,
+        /// The bytes that were received when the reservation was last renewed.
+        received: usize,
+        until_ms: u64,
+    },
+    /// The message's reservation has expired, and is renewed if more of the body arrives.
+    Stalled {
+        size: usize,
+        received: usize,
+    },
+}
+
+impl BackPressure {
+    pub(super) fn new(node: NodeMemory) -> Self {
+        Self {
+            in_flight: HeldMemory::new(node),
+            unapplied_bytes: 0,
+            progress_ms: 0,
+            large_message: LargeMessage::None,
+            is_paused: false,
+        }
+    }
+
+    /// Makes a large message that the client has announced wait for room before its body is read.
+    pub(super) fn on_large_message(&mut self, size: usize, now_ms: u64) {
+        self.large_message = LargeMessage::Waiting { size, since_ms: now_ms, check_ms: now_ms };
+    }
+
+    /// Updates the connection's bytes in flight, and decides whether to pause it. Must be called at the end of each
+    /// turn. `unfinished_bytes` are those of partly received messages.
+    pub(super) fn update(&mut self, unapplied_bytes: usize, unfinished_bytes: usize, now_ms: u64) {
+        let before = std::mem::replace(&mut self.unapplied_bytes, unapplied_bytes);
+        if before == 0 || unapplied_bytes < before {
+            self.progress_ms = now_ms;
+        }
+        // Stalled publishes, such as those to a queue without a majority, do not count as in flight: they must not slow
+        // down publishes to other queues.
+        let is_stalled = now_ms >= self.progress_ms + STALLED_MS;
+        let counted = if is_stalled { 0 } else { unapplied_bytes };
+        // Compute the share while this connection's previous reservation still counts as in flight. Otherwise a client
+        // could keep its reservation forever, by announcing one large message after the other.
+        let share = self.in_flight.share();
+        let admitted =
+            |size| LargeMessage::Admitted { size, received: unfinished_bytes, until_ms: now_ms + RESERVATION_MS };
+        self.large_message = match self.large_message {
+            _ if unfinished_bytes == 0 => LargeMessage::None,
+            LargeMessage::Waiting { size, since_ms, check_ms } if now_ms >= check_ms => {
+                if share.is_none_or(|share| unapplied_bytes + size <= share) || now_ms >= since_ms + ADMISSION_WAIT_MS {
+                    admitted(size)
+                } else {
+                    let check_ms = now_ms + ADMISSION_POLL_MS;
+                    LargeMessage::Waiting { size, since_ms, check_ms }
+                }
+            }
+            LargeMessage::Admitted { size, received, .. } | LargeMessage::Stalled { size, received }
+                if unfinished_bytes >= received + RESERVATION_BYTES_MIN =>
+            {
+                admitted(size)
+            }
+            LargeMessage::Admitted { size, received, until_ms } if now_ms >= until_ms => {
+                LargeMessage::Stalled { size, received }
+            }
+            unchanged => unchanged,
+        };
+        let (reserved, is_paused) = match self.large_message {
+            LargeMessage::None | LargeMessage::Stalled { .. } => {
+                (0, share.is_some_and(|share| unapplied_bytes > share))
+            }
+            LargeMessage::Waiting { .. } => (0, true),
+            LargeMessage::Admitted { size, .. } => (size, false),
+        };
+        self.in_flight.set(counted + reserved);
+        self.is_paused = is_paused;
+    }
+
+    /// Whether the socket must not be read.
+    pub(super) fn is_paused(&self) -> bool {
+        self.is_paused
+    }
+
+    /// Whether the node is close to pausing connections.
+    pub(crate) fn is_node_busy(&self) -> bool {
+        self.in_flight.is_node_above_quarter()
+    }
+
+    /// When [`BackPressure::update`] has to be called even if nothing happens.
+    pub(crate) fn next_update_ms(&self) -> Option<u64> {
+        match self.large_message {
+            LargeMessage::None | LargeMessage::Stalled { .. } => None,
+            LargeMessage::Waiting { check_ms, .. } => Some(check_ms),
+            LargeMessage::Admitted { until_ms, .. } => Some(until_ms),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MIB: usize = 1 << 20;
+
+    /// Creates `N` connections that share a limit of 16 MiB in flight, so that back-pressure starts at 8 MiB.
+    fn connections<const N: usize>() -> [BackPressure; N] {
+        let node = NodeMemory::new(16 * MIB);
+        std::array::from_fn(|_| BackPressure::new(node.clone()))
+    }
+
+    fn begin_large_message(connection: &mut BackPressure) {
+        connection.on_large_message(9 * MIB, 1);
+        connection.update(0, 14, 1);
+    }
+
+    #[test]
+    fn a_large_message_waits_until_earlier_ones_are_applied() {
+        let [mut first, mut second, mut bystander] = connections();
+        begin_large_message(&mut first);
+        begin_large_message(&mut second);
+        bystander.update(1_000, 0, 1);
+        assert!(!first.is_paused() && second.is_paused() && !bystander.is_paused());
+        first.update(9 * MIB, 0, 100);
+        second.update(0, 14, 100);
+        assert!(first.is_paused() && second.is_paused());
+        first.update(0, 0, 200);
+        second.update(0, 14, 200);
+        assert!(!first.is_paused() && !second.is_paused());
+    }
+
+    #[test]
+    fn a_reservation_is_renewed_by_the_body_and_not_by_another_header() {
+        let [mut client] = connections();
+        begin_large_message(&mut client);
+        client.update(0, 14, 1 + RESERVATION_MS);
+        assert_eq!(client.in_flight.bytes(), 0);
+        client.update(0, MIB, 1_000);
+        assert_eq!(client.in_flight.bytes(), 9 * MIB);
+        client.on_large_message(9 * MIB, 1_000);
+        client.update(0, MIB + 14, 1_000);
+        assert!(client.is_paused() && client.in_flight.bytes() == 0);
+    }
+
+    #[test]
+    fn neither_a_stalled_client_nor_a_stalled_queue_holds_others_up_for_long() {
+        for (unapplied_bytes, unfinished_bytes) in [(0, 14), (9 * MIB, 0)] {
+            let [mut stalled, mut other] = connections();
+            begin_large_message(&mut stalled);
+            stalled.update(unapplied_bytes, unfinished_bytes, 1);
+            begin_large_message(&mut other);
+            assert!(other.is_paused());
+            stalled.update(unapplied_bytes, unfinished_bytes, 1 + STALLED_MS);
+            other.update(0, 14, 1 + STALLED_MS);
+            assert!(!other.is_paused());
+        }
+    }
+}

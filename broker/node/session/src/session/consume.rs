@@ -1,0 +1,345 @@
+//! Starts and ends consumers, and gets single messages. Requests are checked here before the queue is asked.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use bytes::Bytes;
+use warren_machines::auth::Question;
+use warren_machines::metadata::{Access, Kind, Queue};
+use warren_machines::queue::client::{ChannelId, RequestKind};
+use warren_machines::queue::machine::UNWRITTEN_BYTES_MAX;
+use warren_model::amqp10::filter;
+use warren_model::types::Table;
+use warren_proto::queue;
+use warren_proto::record::{Command, Outcome};
+
+use super::io::Receipt;
+use super::limits::CONSUMER_BYTES;
+use super::operation::Asked;
+use super::stream::StreamOptions;
+use super::topology::check_arguments;
+use super::undecided::{Retry, decided};
+use super::{DONE, Event, Operation, Reason, Refusal, Session, Step, precondition};
+
+/// A consumer without a prefetch limit reports its progress to its queue once per this many deliveries.
+const REPORT_STEP: u64 = 500;
+
+/// A client's request for a new consumer.
+#[derive(Debug, Default)]
+pub struct Consume {
+    pub no_ack: bool,
+    /// An exclusive consumer is refused if the queue has other consumers. Once it has started, others are refused.
+    pub exclusive: bool,
+    /// Maximum number of unacknowledged messages; 0: no limit.
+    pub prefetch: u16,
+    /// The consumer gets only what [`Session::grant`] allows, so nothing at first. Its `prefetch` must be 0.
+    pub has_link_credit: bool,
+    /// See [`queue::Attach::is_mover`].
+    pub is_mover: bool,
+    pub arguments: Table,
+    /// See [`queue::Attach::expressions`].
+    pub expressions: Bytes,
+    /// Set for the consumer of a bridge.
+    pub owner: Option<queue::BridgeOwner>,
+}
+
+/// One consumer of a session.
+#[derive(Debug)]
+pub(super) struct Consumer {
+    pub(super) channel: ChannelId,
+    /// The consumer tag.
+    pub(super) tag: String,
+    /// Group id of its queue.
+    pub(super) group: u64,
+    pub(super) kind: Kind,
+    /// A message counts as acknowledged as soon as it is written to the client's socket.
+    pub(super) no_ack: bool,
+    /// Whether it has link credit. Then its client can settle nothing once it has ended.
+    pub(super) is_link: bool,
+    /// Maximum number of unacknowledged messages; 0: no limit.
+    prefetch: u16,
+    /// How long a message may stay unacknowledged before the queue cancels the consumer; 0: no limit.
+    pub(super) timeout_ms: u64,
+    /// Number of messages sent to the client.
+    sent: u64,
+    /// The value of `sent` that was last reported to the queue.
+    reported: u64,
+    /// The size of the largest message sent to the client.
+    largest: u64,
+    /// Number of deliveries that have timed out and that the client has not settled. They pause the consumer.
+    pub(super) timed_out: usize,
+    /// The consumer's estimated memory, in bytes.
+    bytes: usize,
+}
+
+impl Consumer {
+    /// Whether the channel-wide prefetch limit (basic.qos with `global`) applies to this consumer.
+    pub(super) fn is_limited(&self) -> bool {
+        !self.no_ack && self.kind != Kind::Stream
+    }
+
+    /// Whether the queue must be told now how many deliveries were written. The queue counts each unreported delivery
+    /// towards [`UNWRITTEN_BYTES_MAX`] with the size of the largest one.
+    fn must_report(&self) -> bool {
+        let unreported = self.sent - self.reported;
+        let is_unlimited = self.no_ack || self.prefetch == 0;
+        (is_unlimited && unreported >= REPORT_STEP) || unreported * self.largest >= UNWRITTEN_BYTES_MAX / 4
+    }
+}
+
+impl Session {
+    /// Checks the channel's number of consumers, the user's permission and the consumer's arguments, and asks the queue to
+    /// start the consumer. Returns the consumer's id. The channel then waits as after a [request](Session::request).
+    pub fn consume(&mut self, channel: ChannelId, queue: &str, tag: &str, consume: Consume) -> Result<u32, Refusal> {
+        let max = self.limits.consumers_max;
+        let Some(ledger) = self.ledgers.get(channel) else { return precondition("the channel is closed") };
+        if max > 0 && ledger.consumers.len() >= max {
+            let text = format!("reached maximum ({max}) of consumers per channel");
+            return Err(Refusal::new(Reason::ClientLimit, text));
+        }
+        let (id, group) = (self.next_consumer, self.catalog().queue(&self.vhost, queue).map(|queue| queue.group));
+        let progress = self.attach(channel, id, (queue, group), tag, consume)?;
+        self.next_consumer = id.wrapping_add(1).max(1);
+        self.proceed(channel, Ok(progress));
+        Ok(id)
+    }
+
+    pub(super) fn attach(
+        &mut self,
+        channel: ChannelId,
+        id: u32,
+        (name, group): (&str, Option<u64>),
+        tag: &str,
+        consume: Consume,
+    ) -> Step {
+        let Some(queue) = decided(self.readable(name))? else {
+            check_arguments(&consume.arguments)?;
+            return Retry::Consume { id, queue: name.into(), group, tag: tag.into(), consume }.wait();
+        };
+        if group != Some(queue.group) {
+            return Err(self.no_queue(name));
+        }
+        check_arguments(&consume.arguments)?;
+        let stream = StreamOptions::of(&queue, &consume)?;
+        let priority = integer(&queue, &consume, "x-priority")?.unwrap_or(0);
+        let timeout_ms = self.consumer_timeout_ms(&queue, &consume)?;
+        let mut attach = queue::Attach {
+            consumer: id,
+            channel: u32::from(channel.number),
+            tag: tag.to_owned(),
+            no_ack: consume.no_ack,
+            // Streams ignore `exclusive`, as in RabbitMQ: their consumers do not compete for messages.
+            exclusive: consume.exclusive && queue.kind != Kind::Stream,
+            prefetch: u32::from(consume.prefetch),
+            priority,
+            arguments: consume.arguments.to_bytes(),
+            timeout_ms,
+            from: stream.from,
+            filter: stream.filter,
+            match_unfiltered: stream.match_unfiltered,
+            expressions: consume.expressions,
+            upto: consume.has_link_credit.then_some(0),
+            is_mover: consume.is_mover,
+            owner: consume.owner,
+            speculates: self.queues.speculates,
+            ..queue::Attach::default()
+        };
+        // The tag, arguments and filters count twice per replica: in its state machine and in its log.
+        let stored = tag.len() + attach.arguments.len() + attach.expressions.len();
+        let parsed = attach.expressions.len() * filter::MEMORY_PER_BYTE;
+        let bytes = CONSUMER_BYTES + 2 * self.limits.group_size * stored + parsed;
+        let consumer = Consumer {
+            channel,
+            tag: tag.to_owned(),
+            group: queue.group,
+            kind: queue.kind,
+            no_ack: consume.no_ack,
+            is_link: consume.has_link_credit,
+            prefetch: consume.prefetch,
+            timeout_ms,
+            sent: 0,
+            reported: 0,
+            largest: 0,
+            timed_out: 0,
+            bytes,
+        };
+        let ledger = self.ledgers.requesting(channel);
+        ledger.consumers.insert(id);
+        if consumer.is_limited() && ledger.prefetch.limit() > 0 {
+            attach.allowance = Some(ledger.prefetch.add_consumer(id, queue.group));
+        }
+        self.memory.consumers += bytes;
+        self.consumers.insert(id, consumer);
+        self.ask(queue.group, channel, RequestKind::Attach(id), &Command::Attach(attach));
+        Operation::Queue(queue, Asked::Attach(id)).wait()
+    }
+
+    /// The ids of the consumers of one queue or of all, each with the group id of its queue.
+    pub(super) fn consumer_queues(&self, only: Option<u64>) -> BTreeMap<u32, u64> {
+        let all = self.consumers.iter().map(|(id, consumer)| (*id, consumer.group));
+        all.filter(|(_, group)| only.is_none_or(|only| only == *group)).collect()
+    }
+
+    /// Forgets a consumer without telling its queue, and frees its share of the channel's prefetch limit.
+    pub(super) fn remove_consumer(&mut self, id: u32) -> Option<Consumer> {
+        let consumer = self.consumers.remove(&id)?;
+        self.memory.consumers -= consumer.bytes;
+        let ledger = self.ledgers.get(consumer.channel)?;
+        ledger.consumers.remove(&id);
+        ledger.prefetch.remove(id);
+        Some(consumer)
+    }
+
+    pub(super) fn cancel(&mut self, consumer: u32) -> Step {
+        let Some(&Consumer { channel, group, .. }) = self.consumers.get(&consumer) else { return DONE };
+        let cancel = Command::Cancel(queue::Cancel { consumer, requeue: false });
+        self.ask(group, channel, RequestKind::Cancel(consumer), &cancel);
+        Operation::Cancel(consumer).wait()
+    }
+
+    /// Ends a consumer whose user may no longer read from its queue. One that is still starting gets the refusal.
+    pub(super) fn end_consumer(&mut self, id: u32, refusal: Refusal) {
+        let is_starting = match self.consumers.get(&id).and_then(|known| self.operations.get(&known.channel)) {
+            Some(Operation::Cancel(of)) if *of == id => return,
+            operation => matches!(operation, Some(Operation::Queue(_, Asked::Attach(of))) if *of == id),
+        };
+        let Some(consumer) = self.stop_consumer(id, is_starting) else { return };
+        match is_starting {
+            true => self.resume(consumer.channel, |_, _| Err(refusal)),
+            false => self.events.push_back(Event::ConsumerEnded(consumer.channel, id, consumer.tag, None)),
+        }
+    }
+
+    /// Removes a consumer and tells its queue, without waiting. With `requeue`, and for a link, the queue takes back all
+    /// that the consumer holds.
+    pub(super) fn stop_consumer(&mut self, id: u32, requeue: bool) -> Option<Consumer> {
+        let consumer = self.remove_consumer(id)?;
+        self.ack_unwritten(id, &consumer);
+        let cancel = Command::Cancel(queue::Cancel { consumer: id, requeue: requeue || consumer.is_link });
+        if let Some(queue) = self.queues.known(consumer.group) {
+            // The reply goes to no channel, because the consumer's may wait for another request by then.
+            queue.ask(ChannelId::default(), RequestKind::Cancel(id), &cancel, self.now_ms);
+        }
+        Some(consumer)
+    }
+
+    /// Sets how many unsettled messages a consumer may hold, within its own prefetch limit; `None`: no further limit.
+    pub(super) fn set_allowance(&mut self, consumer: u32, allowance: Option<u32>) {
+        if let Some(queue) = self.consumers.get(&consumer).and_then(|known| self.queues.known(known.group)) {
+            queue.set_allowance(consumer, allowance, self.now_ms);
+        }
+    }
+
+    /// Replaces a consumer's link credit: it may get its deliveries up to number `upto`, counted from 1. If that lowers
+    /// the credit, deliveries that are on their way still arrive.
+    ///
+    /// With `drain` or `echo`, [`Event::Granted`] follows those deliveries, unless the consumer ends or gets another grant
+    /// first. A drain is answered once the credit is used or nothing is ready, and leaves no credit.
+    pub fn grant(&mut self, consumer: u32, upto: u64, drain: bool, echo: bool) {
+        if let Some(queue) = self.consumers.get(&consumer).and_then(|known| self.queues.known(known.group)) {
+            queue.grant(consumer, upto, drain, echo, self.now_ms);
+        }
+    }
+
+    /// Records that a delivery was written to the client: settles it if it needs no ack, and lets its queue send more.
+    pub(super) fn delivered(&mut self, Receipt { consumer, group, message, len }: Receipt) {
+        if let Some(message) = message {
+            self.queues.settle(Outcome::Ack, group, message, consumer, self.now_ms);
+        }
+        let Some(known) = self.consumers.get_mut(&consumer) else { return };
+        (known.sent, known.largest) = (known.sent + 1, known.largest.max(u64::from(len)));
+        if (known.kind == Kind::Stream || known.must_report())
+            && let Some(queue) = self.queues.known(group)
+        {
+            known.reported = known.sent;
+            match known.kind {
+                Kind::Stream => queue.wrote(consumer),
+                Kind::Classic | Kind::Quorum => queue.report_written(consumer, known.sent, self.now_ms),
+            }
+        }
+    }
+
+    pub(super) fn get(&mut self, channel: ChannelId, queue: &str, no_ack: bool) -> Step {
+        let Some(queue) = decided(self.readable(queue))? else {
+            return Retry::Get { queue: queue.into(), no_ack }.wait();
+        };
+        refuse_stream("basic.get", &queue)?;
+        if queue.kind == Kind::Quorum && queue.settings.single_active_consumer {
+            let text = format!(
+                "cannot obtain access to locked {}. basic.get operations are not supported by <<\"quorum\">> queues with \
+                 single active consumer",
+                queue.resource()
+            );
+            return Err(Refusal::new(Reason::Locked, text));
+        }
+        let publish_count = Some(self.queues.publish_counts.count(queue.group));
+        self.ask_for_one(channel, queue, no_ack, publish_count)
+    }
+
+    pub(super) fn ask_for_one(
+        &mut self,
+        channel: ChannelId,
+        queue: Arc<Queue>,
+        no_ack: bool,
+        publish_count: Option<u64>,
+    ) -> Step {
+        let is_acked_by_session = no_ack && !queue.is_transient();
+        let get = queue::Get { no_ack: no_ack && !is_acked_by_session, peek_position: 0, is_acked_by_session };
+        self.read(&queue, channel, Some(get));
+        Operation::Queue(queue, Asked::Get { no_ack, publish_count }).wait()
+    }
+
+    /// The queue, unless the user may not read from it, or it does not exist or is exclusive to another session.
+    pub(super) fn readable(&mut self, name: &str) -> Result<Arc<Queue>, Refusal> {
+        self.allow(Question::Queue(Access::Read, name))?;
+        let catalog = self.catalog();
+        let queue = catalog.expect_queue(&self.vhost, name)?;
+        queue.check_access(self.id)?;
+        Ok(Arc::clone(queue))
+    }
+
+    /// How long a message may stay unacknowledged at the new consumer; 0: no limit, as always in classic queues.
+    fn consumer_timeout_ms(&self, queue: &Queue, consume: &Consume) -> Result<u64, Refusal> {
+        const KEY: &str = "x-consumer-timeout";
+        if queue.kind != Kind::Quorum && consume.arguments.contains(KEY) {
+            return refuse_argument(KEY, queue);
+        }
+        // A mover holds messages for as long as the operator's pace requires.
+        if queue.kind != Kind::Quorum || consume.no_ack || consume.is_mover {
+            return Ok(0);
+        }
+        let of_node = self.limits.consumer_timeout_ms.load(Ordering::Relaxed);
+        match integer(queue, consume, KEY)? {
+            None => Ok(queue.settings.consumer_timeout_ms.unwrap_or(of_node)),
+            Some(own @ 0..) => Ok(own.unsigned_abs()),
+            Some(own) => {
+                precondition(format!("invalid arg '{KEY}' for {}: {{value_negative,{own}}}", queue.resource()))
+            }
+        }
+    }
+}
+
+/// A consumer's argument that must be an integer.
+fn integer(queue: &Queue, consume: &Consume, key: &str) -> Result<Option<i64>, Refusal> {
+    let Some(value) = consume.arguments.get(key) else { return Ok(None) };
+    let (resource, kind) = (queue.resource(), value.type_name());
+    match value.as_i64() {
+        None => precondition(format!("invalid arg '{key}' for {resource}: \"expected integer, got {kind}\"")),
+        number => Ok(number),
+    }
+}
+
+/// Refuses a consumer's argument that the queue's type does not know.
+pub(super) fn refuse_argument<T>(key: &str, queue: &Queue) -> Result<T, Refusal> {
+    precondition(format!("invalid arg '{key}' for {} of queue type {}", queue.resource(), queue.kind.module()))
+}
+
+/// Refuses a request that streams do not support. `request` is its name in RabbitMQ's error text.
+pub(super) fn refuse_stream(request: &str, queue: &Queue) -> Result<(), Refusal> {
+    if queue.kind != Kind::Stream {
+        return Ok(());
+    }
+    let text = format!("{request} not supported by stream queues {}", queue.resource());
+    Err(Refusal::new(Reason::NotSupported, text))
+}

@@ -1,0 +1,254 @@
+//! The state of a connection and its channels, for listings and statistics.
+
+use std::net::SocketAddr;
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+use warren_directory::statistics::{ClientGauges, Messages, Reading, SessionReport, Traffic};
+use warren_machines::auth::BackendKind;
+use warren_model::name::{QueueName, UserName, VhostName};
+use warren_model::types::Table;
+use warren_proto::record::SessionId;
+
+use super::hold::Hold;
+use super::{Certificate, Name, Session};
+
+/// What only the protocol knows of a connection.
+#[derive(Debug, Default)]
+pub struct Details {
+    pub frame_max: u32,
+    pub channel_max: u16,
+    /// What an AMQP 1.0 client calls itself.
+    pub container_id: String,
+    pub channels: Vec<ChannelInfo>,
+    pub mqtt: Option<Box<MqttInfo>>,
+}
+
+/// What only an MQTT connection has.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct MqttInfo {
+    pub client_id: String,
+    /// The client's Clean Start, or Clean Session.
+    pub clean_start: bool,
+    pub keep_alive_s: u16,
+    /// How long the session outlives the connection.
+    pub session_expiry_s: u32,
+    pub has_will: bool,
+    pub exchange: String,
+    /// The most deliveries that the client may have unacknowledged.
+    pub prefetch: u16,
+    /// The client's publishes that have no acknowledgement yet.
+    pub unconfirmed: u64,
+    /// The deliveries that the client has not acknowledged.
+    pub unacknowledged: u64,
+    /// Each filter, with its highest QoS.
+    pub subscriptions: Vec<(String, u8)>,
+}
+
+/// A connection as its session describes it to all listings.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct ConnectionInfo {
+    /// Identifies the connection in the cluster.
+    pub session: SessionId,
+    /// The connection's name, made of its two addresses: `peer -> local`.
+    pub name: String,
+    /// The node that the client is connected to.
+    pub node: String,
+    /// The user that the client logged in as; empty before login.
+    pub user: UserName,
+    /// The backend within which the user's name is unique.
+    pub realm: BackendKind,
+    /// The client's virtual host; empty before connection.open.
+    pub vhost: VhostName,
+    /// The client's address.
+    pub peer: SocketAddr,
+    /// This node's address.
+    pub local: SocketAddr,
+    /// `starting`, `tuning`, `opening`, `running`, `flow`, `blocked`, `closing` or `closed`.
+    pub state: String,
+    /// Why the socket is not being read; empty if it is.
+    pub flow_reason: String,
+    /// Number of open channels.
+    pub channel_count: u64,
+    /// Its channels, ordered by number. Between nodes, they are left out unless they are asked for.
+    pub channels: Vec<ChannelInfo>,
+    /// The parts of the protocol's [`Name`].
+    pub protocol_label: String,
+    pub protocol_title: String,
+    pub protocol_version: String,
+    /// Empty unless the client speaks AMQP 1.0.
+    pub container_id: String,
+    /// `None` unless the client speaks MQTT.
+    pub mqtt: Option<Box<MqttInfo>>,
+    /// The SASL mechanism that was used.
+    pub auth_mechanism: String,
+    /// The result of the TLS handshake; `None` without TLS.
+    pub tls: Option<TlsInfo>,
+    /// Heartbeat interval in seconds; 0: no heartbeats.
+    pub timeout_s: u16,
+    /// The negotiated maximum frame size.
+    pub frame_max: u32,
+    /// The negotiated maximum number of channels.
+    pub channel_max: u16,
+    /// The client-properties of connection.start-ok.
+    #[serde(with = "warren_machines::metadata::serde_table")]
+    pub client_properties: Table,
+    /// The node's statistics add the history.
+    pub traffic: Reading<Traffic>,
+    /// Number of bytes that wait to be written.
+    pub send_pend: u64,
+    /// Number of bytes sent to queues that have not applied them yet.
+    pub unapplied_bytes: u64,
+    /// Number of commands sent to queues that have not applied them yet.
+    pub unapplied_commands: u64,
+    /// Memory that the node holds for the client, in bytes.
+    pub memory: u64,
+    /// When the client connected, in milliseconds since 1970.
+    pub connected_at_ms: u64,
+}
+
+/// A channel as its protocol describes it to all listings.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct ChannelInfo {
+    /// The channel's number on its connection.
+    pub number: u16,
+    pub gauges: ClientGauges,
+    /// Whether the channel is in confirm mode.
+    pub confirm: bool,
+    pub transactional: bool,
+    /// The node's statistics add this field and the next one.
+    pub messages: Reading<Messages>,
+    /// When the channel became idle, in milliseconds since 1970.
+    pub idle_since_ms: Option<u64>,
+    /// Set if the channel is an AMQP 1.0 session.
+    #[serde(skip)]
+    pub amqp10: Option<Box<SessionInfo>>,
+}
+
+/// An AMQP 1.0 session. The numbers have the standard's names (section 2.5.6), as seen from the broker.
+#[derive(Clone, Debug, Default)]
+pub struct SessionInfo {
+    pub handle_max: u32,
+    pub next_incoming_id: u32,
+    pub incoming_window: u32,
+    pub next_outgoing_id: u32,
+    pub remote_incoming_window: u32,
+    pub remote_outgoing_window: u32,
+    /// The links on which the client sends.
+    pub incoming_links: Vec<LinkInfo>,
+    pub outgoing_links: Vec<LinkInfo>,
+}
+
+/// An AMQP 1.0 link.
+#[derive(Clone, Debug, Default)]
+pub struct LinkInfo {
+    pub handle: u32,
+    pub name: String,
+    /// The address at the broker's end; `None` for the anonymous terminus.
+    pub address: Option<String>,
+    /// Whether the sender settles all deliveries or none; `None`: mixed.
+    pub is_settled: Option<bool>,
+    pub max_message_size: Option<u64>,
+    pub delivery_count: u32,
+    pub credit: u32,
+    /// Of an incoming link: the messages that have no outcome yet.
+    pub unconfirmed: u32,
+    /// Of an outgoing link: its queue, the encoded map of its filters (or nothing), and whether it is paused because it
+    /// has exceeded its consumer timeout.
+    pub queue: Option<QueueName>,
+    pub filter: Bytes,
+    pub has_timed_out: bool,
+    /// The id of its consumer, by which the session finds that out.
+    pub consumer: Option<u32>,
+}
+
+/// The result of the TLS handshake.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TlsInfo {
+    /// The negotiated TLS version, for example `tlsv1.3`.
+    pub protocol: String,
+    /// The key exchange algorithm; `any` if the cipher suite does not determine it.
+    pub key_exchange: String,
+    /// The negotiated cipher, for example `aes_256_gcm`.
+    pub cipher: String,
+    /// The hash of the MAC, or `aead`.
+    pub hash: String,
+    /// The client's verified certificate, if it has presented one.
+    pub peer: Option<Certificate>,
+}
+
+impl Session {
+    pub(super) fn describe(&self, protocol: &'static Name, mut details: Details) -> ConnectionInfo {
+        details.channels.sort_unstable_by_key(|channel| channel.number);
+        details.channels.iter_mut().for_each(|channel| self.describe_channel(channel));
+        let (hold, memory) = (self.io.holding.get(), &self.memory);
+        let state = match self.phase.name() {
+            _ if self.is_blocked() => "blocked",
+            "running" if hold.is_some() => "flow",
+            phase => phase,
+        };
+        ConnectionInfo {
+            session: self.id,
+            name: self.endpoints.to_string(),
+            node: self.limits.node_name.clone(),
+            user: self.user.clone(),
+            realm: self.principal.realm(),
+            vhost: self.vhost.clone(),
+            peer: self.endpoints.peer,
+            local: self.endpoints.local,
+            state: state.to_owned(),
+            flow_reason: hold.map_or("", Hold::name).to_owned(),
+            channel_count: details.channels.len() as u64,
+            channels: details.channels,
+            protocol_label: protocol.label.to_owned(),
+            protocol_title: protocol.title.to_owned(),
+            protocol_version: protocol.version.to_owned(),
+            container_id: details.container_id,
+            auth_mechanism: self.login.mechanism.to_owned(),
+            tls: self.login.tls.clone(),
+            timeout_s: details.mqtt.as_ref().map_or((self.io.heartbeat_ms / 1_000) as u16, |mqtt| mqtt.keep_alive_s),
+            mqtt: details.mqtt,
+            frame_max: details.frame_max,
+            channel_max: details.channel_max,
+            client_properties: self.login.client_properties.unpack(),
+            traffic: Reading::of(self.io.traffic),
+            send_pend: self.io.output.len() as u64,
+            unapplied_bytes: self.queues.unapplied_bytes() as u64,
+            unapplied_commands: self.queues.unapplied_commands(),
+            memory: (memory.buffers.bytes() + memory.unread.bytes() + memory.declared.bytes()) as u64,
+            connected_at_ms: self.endpoints.connected_at_ms,
+        }
+    }
+
+    /// Adds what the session knows of a channel to what its protocol has said.
+    fn describe_channel(&self, info: &mut ChannelInfo) {
+        let Some(ledger) = self.ledgers.by_number.get(&info.number) else { return };
+        info.gauges = ledger.gauges(info.gauges);
+        (info.confirm, info.transactional) = (ledger.confirms.is_some(), ledger.transaction.is_some());
+        for link in info.amqp10.iter_mut().flat_map(|session| &mut session.outgoing_links) {
+            let consumer = link.consumer.and_then(|id| self.consumers.get(&id));
+            link.has_timed_out = consumer.is_some_and(|consumer| consumer.timed_out > 0);
+        }
+    }
+
+    pub(super) fn is_report_due(&mut self) -> bool {
+        let is_due = self.tally.pace.is_due(self.now_ms) || self.is_over();
+        // Without a socket, the traffic does not show whether anything has happened.
+        is_due && (self.login.is_internal || self.tally.has_changed(self.io.traffic, self.io.output.len() as u64))
+    }
+
+    /// `of_protocol` has the gauges of each channel, in the order of the ledgers.
+    pub(super) fn take_report(&mut self, of_protocol: Vec<ClientGauges>) -> SessionReport {
+        for (ledger, gauges) in self.ledgers.by_number.values_mut().zip(of_protocol) {
+            let gauges = ledger.gauges(gauges);
+            ledger.tally.report(&mut self.tally, ledger.channel, gauges);
+        }
+        let report = self.tally.take_report(self.io.traffic, self.io.output.len() as u64);
+        SessionReport {
+            is_device: self.permissions.client_id.is_some(),
+            user: self.user.clone(),
+            vhost: self.vhost.clone(),
+            ..report
+        }
+    }
+}

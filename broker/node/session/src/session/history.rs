@@ -1,0 +1,250 @@
+//! Binding to an exchange of type `x-recent-history`: the new target gets the last messages of the exchange, oldest
+//! first.
+//!
+//! ```text
+//!   bind ──▶ metadata ──▶ Stat ──▶ Get for each message ──▶ publish to the target's queues ──▶ Stat ──▶ done
+//!                         '── the hidden queue with the history ──'                  waits until they have applied it
+//! ```
+//!
+//! Messages that are published after the binding was made are routed as usual. A message that is published at the same
+//! time as the binding may arrive twice.
+//!
+//! Messages are requested in batches (`HistoryReads`). A session has one batch in flight, for all its channels
+//! together, and starts the next one when the target queues have room for more copies.
+
+use std::collections::{BTreeSet, VecDeque};
+use std::sync::Arc;
+
+use warren_machines::metadata::{Bind, Destination, Queue};
+use warren_machines::queue::client::{ChannelId, QueueNotice, RequestKind};
+use warren_model::exchange::{RoutingInput, Work};
+use warren_model::message::{Message, expiration_ms};
+use warren_proto::queue::{self, reply::Kind as Reply};
+use warren_proto::record::{Command, Delivery, Publish};
+
+use super::publish::Targets;
+use super::{DONE, Operation, Session, Step};
+
+/// Maximum number of history messages in one batch of requests. The history's queue answers a batch with one log entry.
+const REQUESTS_MAX: u64 = 64;
+
+/// The progress of copying an exchange's history to a new target.
+#[derive(Debug)]
+pub(super) struct History {
+    /// Group id of the hidden queue with the history.
+    group: u64,
+    target: Destination,
+    /// Number of messages in the history when copying began; `None`: not known yet.
+    count: Option<u64>,
+    /// Number of messages that were requested.
+    requested: u64,
+    /// The size of the largest message so far; `None`: no message has arrived yet.
+    largest: Option<usize>,
+    /// Whether a queue was deleted or did not answer in time. No further requests are made then.
+    has_failed: bool,
+    /// Number of requests without an answer.
+    unanswered: u64,
+    /// Group ids of the queues that got copies.
+    copied_to: BTreeSet<u64>,
+}
+
+/// A session's batches of requests for exchange histories. They wait until the session may send more to its queues.
+#[derive(Debug, Default)]
+pub(super) struct HistoryReads {
+    waiting: VecDeque<(ChannelId, Vec<Read>)>,
+    /// Group id of the history queue that the latest batch of requests reads from.
+    reading: Option<u64>,
+    /// When the session last sent a waiting batch or a deferred copy, or when `waiting` became non-empty. The timeout
+    /// of the waiting batches counts from here.
+    pub(super) progress_ms: u64,
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Read {
+    /// Read the message at this position of a history, counted from 1.
+    Get { group: u64, position: u64 },
+    /// Wait until a target queue has applied its copies.
+    Stat { group: u64 },
+}
+
+impl HistoryReads {
+    fn push(&mut self, channel: ChannelId, requests: Vec<Read>, now_ms: u64) {
+        if self.waiting.is_empty() {
+            self.progress_ms = now_ms;
+        }
+        self.waiting.push_back((channel, requests));
+    }
+
+    pub(super) fn clear(&mut self) {
+        self.waiting.clear();
+    }
+}
+
+impl History {
+    /// Prepares to copy the source exchange's history to a binding's target; `None` if it keeps no history.
+    pub(super) fn of(session: &mut Session, bind: &Bind) -> Option<Box<Self>> {
+        let catalog = session.catalog();
+        let source = catalog.exchange(&bind.vhost, &bind.source)?;
+        Some(Box::new(Self {
+            group: source.history_group()?,
+            target: bind.destination.clone(),
+            count: None,
+            requested: 0,
+            largest: None,
+            has_failed: false,
+            unanswered: 0,
+            copied_to: BTreeSet::new(),
+        }))
+    }
+
+    /// The next batch of requests for a history of `count` messages; empty if there are none left. A batch asks for as
+    /// many messages as fit into `bytes_max`, judging by the largest so far. If later ones are larger, the size limit
+    /// of the history still bounds the batch.
+    fn next_reads(&mut self, count: u64, bytes_max: usize) -> Vec<Read> {
+        if self.requested >= count {
+            // A queue applies a session's commands in order, so its answer to `Stat` proves that it has the copies.
+            let groups = std::mem::take(&mut self.copied_to);
+            return groups.into_iter().map(|group| Read::Stat { group }).collect();
+        }
+        let group = self.group;
+        // The first request fetches the oldest message only to learn its size; it is not copied. The next batch starts
+        // at position 1 again, so a short history of small messages is read all at once. That avoids gaps: between two
+        // batches, a publish can push out the oldest message and shift the positions of the rest.
+        let Some(largest) = self.largest else {
+            return vec![Read::Get { group, position: 1 }];
+        };
+        let len = ((bytes_max / largest.max(1)) as u64).clamp(1, REQUESTS_MAX);
+        let first = self.requested + 1;
+        self.requested = count.min(self.requested + len);
+        (first..=self.requested).map(|position| Read::Get { group, position }).collect()
+    }
+}
+
+impl Session {
+    /// Continues copying an exchange's history: issues the next requests once all earlier ones are answered. The
+    /// operation is done when there are none left.
+    pub(super) fn continue_history(&mut self, channel: ChannelId, mut history: Box<History>) -> Step {
+        if history.unanswered == 0 && !history.has_failed {
+            match history.count {
+                None => {
+                    history.unanswered = 1;
+                    self.ask(history.group, channel, RequestKind::Stat, &Command::Stat);
+                }
+                Some(count) => {
+                    let requests = history.next_reads(count, self.limits.unapplied_bytes_max);
+                    history.unanswered = requests.len() as u64;
+                    if !requests.is_empty() {
+                        self.history_reads.push(channel, requests, self.now_ms);
+                    }
+                }
+            }
+        }
+        if history.unanswered > 0 { Operation::CopyHistory(history).wait() } else { DONE }
+    }
+
+    /// Sends the oldest waiting batch of history requests, if the session may send more to its queues and no earlier
+    /// batch still waits for messages. Returns whether it sent a batch.
+    pub(super) fn start_history_read(&mut self) -> bool {
+        let reads = &self.history_reads;
+        if reads.waiting.is_empty()
+            || !self.has_room()
+            || reads.reading.is_some_and(|group| self.queues.has_requests(group))
+        {
+            return false;
+        }
+        let Some((channel, requests)) = self.history_reads.waiting.pop_front() else {
+            return false;
+        };
+        self.history_reads.progress_ms = self.now_ms;
+        for request in requests {
+            match request {
+                Read::Get { group, position } => {
+                    let get = Command::Get(queue::Get {
+                        no_ack: true,
+                        peek_position: u32::try_from(position).unwrap_or(u32::MAX),
+                        is_acked_by_session: false,
+                    });
+                    self.history_reads.reading = Some(group);
+                    self.ask(group, channel, RequestKind::Get, &get);
+                }
+                Read::Stat { group } => self.ask(group, channel, RequestKind::Stat, &Command::Stat),
+            }
+        }
+        true
+    }
+
+    /// Times out the waiting history requests if back-pressure from the session's queues has blocked them for too long.
+    pub(super) fn time_out_history_reads(&mut self, out: &mut Vec<QueueNotice>) {
+        if self.has_room() || self.now_ms < self.history_reads.progress_ms + self.limits.publish_timeout_ms {
+            return;
+        }
+        for (channel, requests) in self.history_reads.waiting.drain(..) {
+            out.extend(requests.into_iter().map(|request| match request {
+                Read::Get { .. } => QueueNotice::TimedOut(channel, RequestKind::Get),
+                Read::Stat { .. } => QueueNotice::TimedOut(channel, RequestKind::Stat),
+            }));
+        }
+    }
+
+    /// Handles a reply that carries no message, for a request made by [`Session::continue_history`]. `reply` is `None`
+    /// if the queue was deleted or did not answer in time.
+    pub(super) fn history_answered(
+        &mut self,
+        channel: ChannelId,
+        mut history: Box<History>,
+        reply: Option<&Reply>,
+    ) -> Step {
+        history.unanswered = history.unanswered.saturating_sub(1);
+        match reply {
+            None => history.has_failed = true,
+            Some(Reply::Stats(stats)) if history.count.is_none() => history.count = Some(stats.ready),
+            // The history has become shorter.
+            Some(Reply::GetEmpty(_)) => history.count = Some(history.requested),
+            Some(_) => {}
+        }
+        self.continue_history(channel, history)
+    }
+
+    /// Copies a message of the history to the target's queues.
+    pub(super) fn copy_history(&mut self, channel: ChannelId, mut history: Box<History>, delivery: &Delivery) -> Step {
+        history.unanswered = history.unanswered.saturating_sub(1);
+        history.largest = history.largest.max(Some(delivery.payload.len()));
+        // The first message is fetched only to learn its size, so it is not copied: see `History::next_reads`.
+        if history.requested > 0
+            && let Ok(message) = Message::read(&delivery.payload)
+        {
+            self.copy(&mut history, &message, delivery);
+        }
+        self.continue_history(channel, history)
+    }
+
+    fn copy(&mut self, history: &mut History, message: &Message<'_>, delivery: &Delivery) {
+        let Some(properties) = message.properties() else { return };
+        let stored = message.stored;
+        let routing_key = String::from_utf8_lossy(stored.routing_key);
+        let arrival = RoutingInput {
+            routing_keys: &[&routing_key],
+            headers: properties.headers.as_ref(),
+            properties: &message.published(&delivery.payload),
+            draw: self.random_number(),
+            node: self.id.node,
+            work: Work::default(),
+        };
+        let catalog = self.catalog();
+        let queues: Vec<Arc<Queue>> = match &history.target {
+            Destination::Queue(name) => catalog.queue(&self.vhost, name).cloned().into_iter().collect(),
+            Destination::Exchange(name) => catalog.route(&self.vhost, name, &arrival).unwrap_or_default(),
+        };
+        let targets = Targets::of(&queues, &arrival);
+        let body = [delivery.payload.slice_ref(stored.body)];
+        let copy = Publish {
+            ttl_ms: properties.expiration.as_ref().and_then(|text| expiration_ms(text).ok()),
+            origin: None,
+            is_moved: false,
+            is_repeat: false,
+            ..stored.with_body(&body)
+        };
+        history.copied_to.extend(targets.groups.iter());
+        self.send_copies(copy, &targets);
+    }
+}

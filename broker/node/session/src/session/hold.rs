@@ -1,0 +1,110 @@
+//! Why a node does not read a client's socket.
+
+use std::sync::Once;
+
+use warren_directory::metrics::METRICS;
+
+/// A reason to hold a client back. `deploy/guide/monitoring.md` says what to do about each.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Hold {
+    /// It has published during a memory or disk alarm.
+    Alarm,
+    /// Its queues have yet to store what it has sent.
+    Commit,
+    /// Its node has yet to apply changes of the metadata that other nodes have answered, or may have answered.
+    Metadata,
+    /// Its user's backend has yet to check a permission or a new token.
+    AuthBackend,
+    /// It does not read what it is sent.
+    UnreadOutput,
+    /// It has sent much on channels that wait for an answer, or an MQTT packet behind one that waits.
+    WaitingChannel,
+    /// Its direct replies are still on their way.
+    DirectReplies,
+    /// It has more than its share of [`Budget::Input`](warren_directory::budget::Budget::Input).
+    InputBudget,
+    /// It has more than its share of [`Budget::InFlight`](warren_directory::budget::Budget::InFlight).
+    InFlightBudget,
+    /// It has more than its share of [`Budget::Output`](warren_directory::budget::Budget::Output).
+    OutputBudget,
+}
+
+impl Hold {
+    const ALL: [Self; 10] = [
+        Self::Alarm,
+        Self::Commit,
+        Self::Metadata,
+        Self::AuthBackend,
+        Self::UnreadOutput,
+        Self::WaitingChannel,
+        Self::DirectReplies,
+        Self::InputBudget,
+        Self::InFlightBudget,
+        Self::OutputBudget,
+    ];
+
+    /// The name in listings and metrics.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Alarm => "alarm",
+            Self::Commit => "commit",
+            Self::Metadata => "metadata",
+            Self::AuthBackend => "auth_backend",
+            Self::UnreadOutput => "unread_output",
+            Self::WaitingChannel => "waiting_channel",
+            Self::DirectReplies => "direct_replies",
+            Self::InputBudget => "input_budget",
+            Self::InFlightBudget => "in_flight_budget",
+            Self::OutputBudget => "output_budget",
+        }
+    }
+}
+
+/// Why one client is held back, if it is. Keeps the node's metrics up to date.
+#[derive(Debug)]
+pub(crate) struct Holding {
+    hold: Option<Hold>,
+    counted_ms: u64,
+}
+
+impl Default for Holding {
+    fn default() -> Self {
+        // A rate needs a series that starts at 0.
+        static SERIES: Once = Once::new();
+        SERIES.call_once(|| {
+            for hold in Hold::ALL {
+                METRICS.held_connections.with_label_values(&[hold.name()]);
+                METRICS.held_seconds.with_label_values(&[hold.name()]);
+            }
+        });
+        Self { hold: None, counted_ms: 0 }
+    }
+}
+
+impl Holding {
+    pub(crate) fn get(&self) -> Option<Hold> {
+        self.hold
+    }
+
+    pub(crate) fn set(&mut self, hold: Option<Hold>, now_ms: u64) {
+        let held_ms = now_ms.saturating_sub(std::mem::replace(&mut self.counted_ms, now_ms));
+        if let Some(before) = self.hold.filter(|_| held_ms > 0) {
+            let seconds = METRICS.held_seconds.with_label_values(&[before.name()]);
+            seconds.inc_by(held_ms as f64 / 1_000.0);
+        }
+        if hold != self.hold {
+            for (hold, change) in [(self.hold, -1), (hold, 1)] {
+                if let Some(hold) = hold {
+                    METRICS.held_connections.with_label_values(&[hold.name()]).add(change);
+                }
+            }
+            self.hold = hold;
+        }
+    }
+}
+
+impl Drop for Holding {
+    fn drop(&mut self) {
+        self.set(None, self.counted_ms);
+    }
+}

@@ -1,0 +1,317 @@
+//! A session's phases, its timers and its end.
+//!
+//! It ends in three steps: its queues apply what they were sent, they are told that it has ended, and its exclusive
+//! queues are deleted.
+
+use super::events::Event;
+use super::{Effect, Refusal, Session};
+
+/// What a client is told when its node stops or drains.
+pub const SHUTDOWN: &str = "broker forced connection closure with reason 'shutdown'";
+
+/// Maximum wait for each step of a session's end.
+pub const LINGER_MS: u64 = 10_000;
+/// Interval for checking timeouts while a queue owes an answer.
+pub const TICK_MS: u64 = 300;
+/// How soon a batch is sent again after the mailbox or peer link was full.
+const RETRY_MS: u64 = 10;
+/// After a refused login or malformed input, the connection stays open this long, to slow down password guessing.
+const REFUSED_MS: u64 = 3_000;
+/// Maximum wait for the client to answer a close, and to read the last output.
+const CLOSE_MS: u64 = 10_000;
+/// How often the shell checks whether a client that is blocked, or waits for its login, has hung up.
+const HANG_UP_POLL_MS: u64 = 1_000;
+
+/// How far a client has come.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Phase {
+    /// Waits for [`Session::log_in`].
+    Starting,
+    /// The backends check who the client is. Further input waits.
+    CheckingLogin,
+    /// Waits for [`Session::tune`].
+    Tuning,
+    /// Waits for [`Session::open`].
+    Opening,
+    /// Waits for the other nodes' connection counts, because a limit applies. Further input waits.
+    CheckingLimits,
+    /// The vhost is being switched to this cluster. Further input waits.
+    Switching,
+    /// The shell logs the client in to the broker that still has its vhost. Further input waits.
+    Dialing,
+    /// The shell passes everything on to that broker.
+    Relayed,
+    Running,
+    /// The client was told that the broker closes the connection, and has to answer.
+    Closing,
+    /// Input is discarded and nothing is sent until the socket is closed.
+    Refused,
+    /// The client closes the connection, and is answered once the session has ended.
+    Answering,
+    /// Only the rest of the output is still written. `by_client`: it ends with the answer to the client's close.
+    Closed {
+        by_client: bool,
+    },
+    /// The socket is closed.
+    Lost,
+}
+
+impl Phase {
+    /// Whether the protocol must leave the client's input alone.
+    #[inline]
+    pub(super) fn holds_input(self) -> bool {
+        matches!(self, Self::CheckingLogin | Self::CheckingLimits | Self::Switching | Self::Dialing | Self::Relayed)
+    }
+
+    /// Whether the protocol must tell the client of an [`End::Fault`].
+    pub fn is_told_of_faults(self) -> bool {
+        let is_opening = matches!(self, Self::Opening | Self::CheckingLimits | Self::Switching | Self::Dialing);
+        is_opening || matches!(self, Self::Tuning | Self::Running)
+    }
+
+    /// The state in listings.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Starting | Self::CheckingLogin => "starting",
+            Self::Tuning => "tuning",
+            Self::Opening | Self::CheckingLimits | Self::Switching | Self::Dialing => "opening",
+            Self::Relayed => "relayed",
+            Self::Running => "running",
+            Self::Closing | Self::Refused | Self::Answering => "closing",
+            Self::Closed { .. } | Self::Lost => "closed",
+        }
+    }
+}
+
+/// How a connection ends.
+#[derive(Clone, Copy, Debug)]
+pub enum End<'a> {
+    /// The broker closes it because of a fault. A client that has logged in is told, and has to answer.
+    Fault,
+    /// The client closes it, with this text. [`Event::CloseAnswerDue`] follows.
+    ByClient(&'a str),
+    /// All further input is discarded, and the socket is closed after a delay.
+    Refuse,
+    /// Like `Refuse`, but [`Event::CloseAnswerDue`] comes after the delay, and the protocol's answer is written.
+    AnswerLate,
+    /// After [`Event::LoginRefused`]: the protocol has told the client, and reads its answer.
+    AwaitAnswer,
+    /// The socket is closed once the output is written.
+    AfterOutput,
+    /// The socket is closed without writing the rest of the output.
+    HangUp,
+}
+
+/// The steps in which a session ends.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Ending {
+    No,
+    /// Waits until the queues have applied what they were sent and the proposed metadata changes have an outcome.
+    Draining {
+        until_ms: u64,
+    },
+    /// Waits until the exclusive queues are deleted.
+    Deleting {
+        until_ms: u64,
+    },
+    Done,
+}
+
+impl Session {
+    #[inline]
+    pub fn phase(&self) -> Phase {
+        self.phase
+    }
+
+    /// Begins to end the session. [`Event::Ended`] follows, unless it is ending already.
+    pub fn end(&mut self, how: End<'_>) {
+        match (how, self.phase) {
+            (End::Refuse, _) | (End::Fault, Phase::Starting | Phase::CheckingLogin) => {
+                self.enter_end(Phase::Refused, Some(REFUSED_MS));
+            }
+            (End::Fault, phase) if phase.is_told_of_faults() => self.enter_end(Phase::Closing, Some(CLOSE_MS)),
+            (End::Fault, _) => {}
+            (End::ByClient(text), _) => {
+                let (peer, user, vhost) = (self.endpoints.peer, &self.user, &self.vhost);
+                tracing::info!(%peer, %user, %vhost, reply_text = %text, "connection closed by its client");
+                self.enter_end(Phase::Answering, None);
+            }
+            (End::AnswerLate, _) => {
+                self.enter_end(Phase::Refused, Some(REFUSED_MS));
+                self.login.is_answered_late = true;
+            }
+            (End::AwaitAnswer, _) => self.enter_end(Phase::Closing, Some(REFUSED_MS)),
+            (End::AfterOutput, _) => self.enter_end(Phase::Closed { by_client: false }, Some(CLOSE_MS)),
+            (End::HangUp, _) => {
+                self.io.output.clear();
+                self.enter_end(Phase::Lost, None);
+            }
+        }
+    }
+
+    /// Has the protocol close the connection with this error.
+    pub(super) fn fail(&mut self, refusal: Refusal) {
+        match self.phase {
+            Phase::Starting | Phase::CheckingLogin => self.end(End::AfterOutput),
+            Phase::Relayed => self.relay_end = Some(refusal.text),
+            _ => self.events.push_back(Event::Close(refusal)),
+        }
+    }
+
+    /// The client has closed the socket, or it failed.
+    pub fn on_lost(&mut self) {
+        if self.phase == Phase::Running {
+            let (peer, user, vhost) = (self.endpoints.peer, &self.user, &self.vhost);
+            tracing::warn!(%peer, %user, %vhost, "connection lost: its client did not close it");
+        }
+        self.end(End::HangUp);
+    }
+
+    /// Enters one of the last phases, for at most `within_ms`. Each queue releases the session's messages and consumers
+    /// when it is told that the session has ended.
+    fn enter_end(&mut self, phase: Phase, within_ms: Option<u64>) {
+        self.phase = phase;
+        self.deadline_ms = within_ms.map(|within_ms| self.now_ms + within_ms);
+        if self.ending == Ending::No {
+            let until_ms = self.now_ms + LINGER_MS;
+            self.ending = Ending::Draining { until_ms };
+            (self.consumers, self.memory.consumers) = Default::default();
+            for ledger in std::mem::take(&mut self.ledgers).by_number.into_values() {
+                self.tally.end_channel(ledger.tally);
+            }
+            self.operations.clear();
+            (self.counted, self.login.expires_ms, self.renewal, self.permissions.grants) = Default::default();
+            self.io.awaits_lease = false;
+            self.events.push_front(Event::Ended);
+        }
+    }
+
+    /// Whether the queues have applied all commands, and all proposed metadata changes have an outcome.
+    pub fn is_drained(&self) -> bool {
+        self.queues.is_all_applied() && self.submitted == 0 && !self.has_deferred_publishes()
+    }
+
+    /// Takes the next step of the session's end if the last one is done or has taken too long.
+    pub(super) fn continue_ending(&mut self) {
+        match self.ending {
+            Ending::Draining { until_ms } if self.is_drained() || self.now_ms >= until_ms => self.leave_queues(),
+            Ending::Deleting { until_ms } if self.now_ms >= until_ms => self.on_exclusive_deleted(),
+            _ => {}
+        }
+    }
+
+    fn leave_queues(&mut self) {
+        if !self.is_drained() {
+            tracing::warn!(peer = %self.endpoints.peer, "a connection ended before its queues had applied everything");
+        }
+        self.history_reads.clear();
+        let mut groups: Vec<u64> = self.queues.groups().collect();
+        groups.sort_unstable();
+        if !groups.is_empty() {
+            self.effects.push(Effect::EndSession(groups));
+        }
+        let until_ms = self.now_ms + LINGER_MS;
+        self.ending = Ending::Deleting { until_ms };
+        match self.owns_exclusive {
+            true => self.effects.push(Effect::EndExclusive),
+            false => self.on_exclusive_deleted(),
+        }
+    }
+
+    pub(super) fn on_exclusive_deleted(&mut self) {
+        let Ending::Deleting { .. } = self.ending else { return };
+        self.ending = Ending::Done;
+        if self.phase == Phase::Answering {
+            self.events.push_back(Event::CloseAnswerDue);
+            self.enter_end(Phase::Closed { by_client: true }, Some(CLOSE_MS));
+        }
+    }
+
+    /// Whether the shell can stop: everything is written and the session has ended.
+    pub fn is_over(&self) -> bool {
+        let is_written = matches!(self.phase, Phase::Closed { .. }) && self.io.output.is_empty();
+        self.ending == Ending::Done && (is_written || self.phase == Phase::Lost)
+    }
+
+    /// Whether the session is lost once its client has hung up, although the socket is not read.
+    pub fn watches_for_hang_up(&self) -> bool {
+        self.is_blocked() || self.phase == Phase::CheckingLogin
+    }
+
+    /// Handles timeouts and heartbeats, and sends lost batches again.
+    pub fn on_tick(&mut self) {
+        let (now_ms, peer) = (self.now_ms, self.endpoints.peer);
+        self.notify(|session, out| {
+            session.queues.tick(now_ms, session.limits.publish_timeout_ms, out);
+            session.time_out_history_reads(out);
+        });
+        self.time_out_requesters();
+        if self.io.awaits_lease && !self.must_await_lease() {
+            self.io.awaits_lease = false;
+            self.repeat_undecided();
+        }
+        if now_ms >= self.last_alive_ms().max(self.io.written_ms) + TICK_MS {
+            self.shrink();
+        }
+        let (heartbeat_ms, client_ms) = (self.io.heartbeat_ms, self.io.client_heartbeat_ms);
+        if self.deadline_ms.is_some_and(|deadline_ms| now_ms >= deadline_ms) {
+            if self.ending == Ending::No {
+                tracing::warn!(%peer, state = self.phase.name(), "handshake timed out");
+            }
+            if std::mem::take(&mut self.login.is_answered_late) && self.phase == Phase::Refused {
+                self.events.push_back(Event::CloseAnswerDue);
+                return self.end(End::AfterOutput);
+            }
+            self.end(End::HangUp);
+        } else if self.phase == Phase::Switching {
+            self.try_open(&self.vhost.clone());
+        } else if self.phase == Phase::Running {
+            // A blocked client that has hung up with data still unsent is only noticed when it is written to.
+            let pause_ms = if self.is_blocked() { HANG_UP_POLL_MS } else { u64::MAX };
+            if heartbeat_ms > 0 && now_ms >= self.last_alive_ms() + 2 * heartbeat_ms {
+                tracing::warn!(%peer, "missed heartbeats from the client");
+                self.events.push_back(Event::Silent);
+            } else if client_ms > 0
+                && now_ms >= self.io.sent_ms + pause_ms.min(client_ms / 2)
+                && self.io.output.is_empty()
+            {
+                // Before the timeouts above, one of which may close the connection.
+                self.events.push_front(Event::HeartbeatDue);
+                self.io.sent_ms = now_ms;
+            }
+        }
+    }
+
+    pub(super) fn next_tick_ms(&self) -> Option<u64> {
+        let after = |applies: bool, delay_ms: u64| applies.then_some(self.now_ms + delay_ms);
+        let heartbeat =
+            |interval_ms: u64| after(self.phase == Phase::Running && interval_ms > 0, (interval_ms / 4).max(250));
+        let ending = match self.ending {
+            Ending::Draining { until_ms } | Ending::Deleting { until_ms } => Some(until_ms),
+            Ending::No | Ending::Done => None,
+        };
+        // A crowd of devices that waits backs off. Its ticks alone could keep the node from answering it.
+        let backoff = if self.permissions.client_id.is_some() { 2 * self.queues.silent_ticks.min(2) } else { 0 };
+        [
+            self.deadline_ms,
+            ending,
+            self.requester_deadline_ms,
+            after(self.queues.has_unsent(), RETRY_MS),
+            after(self.queues.needs_tick(), TICK_MS << backoff),
+            heartbeat(self.io.heartbeat_ms),
+            heartbeat(self.io.client_heartbeat_ms),
+            heartbeat(self.io.heartbeat_ms).map(|_| self.last_alive_ms() + 2 * self.io.heartbeat_ms),
+            self.expiry_check_ms(),
+            after(self.watches_for_hang_up(), HANG_UP_POLL_MS),
+            (self.awaits_metadata() || self.phase == Phase::Switching).then(|| self.now_ms + self.metadata_poll_ms()),
+            // Other connections change the node's use of memory without telling this one.
+            after(self.unread_bytes() > 0 || self.memory.buffers.exceeded_limit().is_some(), TICK_MS),
+            self.tally.pace.next_check_ms(),
+            self.memory.back_pressure.next_update_ms(),
+            self.replies_in_transit.next_update_ms(self.now_ms),
+        ]
+        .into_iter()
+        .flatten()
+        .min()
+    }
+}

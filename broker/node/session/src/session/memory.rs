@@ -1,0 +1,203 @@
+//! Counts what the node holds for one session, and enforces the limits of `limits.rs`.
+
+use warren_directory::budget::HeldMemory;
+
+use super::back_pressure::BackPressure;
+use super::limits::{CHANNEL_BYTES, LARGE_MESSAGE_BYTES, MODEST_OPENED_BYTES, REQUESTS_MAX, SEND_TIMEOUT_MS};
+use super::{End, Limits, OutputBacklog, Phase, Reason, Refusal, Session};
+
+/// The bytes of a client's input that its protocol keeps.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Buffered {
+    /// In partly received messages.
+    pub unfinished: usize,
+    /// In frames of channels that wait for an answer.
+    pub held: usize,
+    /// In what the client has opened within its channels, such as links.
+    pub declared: usize,
+}
+
+/// A session's parts of the node's budgets.
+pub(super) struct Memory {
+    /// Of [`Limits::buffers`].
+    pub(super) buffers: HeldMemory,
+    pub(super) back_pressure: BackPressure,
+    /// Of [`Limits::declared`]: channels, consumers, unsettled deliveries, client properties, queue clients, routes.
+    pub(super) declared: HeldMemory,
+    /// Of [`Limits::unread`].
+    pub(super) unread: HeldMemory,
+    /// When nothing was unread last.
+    unread_since_ms: u64,
+    /// See [`Session::count_untaken`].
+    pub(super) untaken: usize,
+    /// When `untaken` has last fallen, or risen from 0.
+    taken_ms: u64,
+    /// The estimated memory of all consumers.
+    pub(super) consumers: usize,
+    /// [`Buffered::held`] after the last turn.
+    pub(super) held: usize,
+    /// [`Buffered::declared`] after the last turn.
+    of_protocol: usize,
+    /// The memory of channels, consumers and unsettled deliveries after the last turn.
+    opened: usize,
+    /// The size of the largest large message that was announced in this turn.
+    large_message: Option<usize>,
+}
+
+impl Memory {
+    pub(super) fn new(limits: &Limits) -> Self {
+        Self {
+            buffers: HeldMemory::new(limits.buffers.clone()),
+            back_pressure: BackPressure::new(limits.in_flight.clone()),
+            declared: HeldMemory::new(limits.declared.clone()),
+            unread: HeldMemory::new(limits.unread.clone()),
+            unread_since_ms: 0,
+            untaken: 0,
+            taken_ms: 0,
+            consumers: 0,
+            held: 0,
+            of_protocol: 0,
+            opened: 0,
+            large_message: None,
+        }
+    }
+}
+
+impl Session {
+    /// The client begins a message whose body has `size` bytes. If that is large, further input may have to wait for room.
+    /// Refuses a body that is larger than the configuration allows.
+    #[inline]
+    pub fn announce(&mut self, size: u64) -> Result<(), Refusal> {
+        self.check_body_size(size).map(|()| self.expect_body(size))
+    }
+
+    #[inline]
+    pub(crate) fn expect_body(&mut self, size: u64) {
+        if size > LARGE_MESSAGE_BYTES {
+            self.memory.large_message = self.memory.large_message.max(usize::try_from(size).ok());
+        }
+    }
+
+    /// The protocol keeps deliveries outside the output until its client is ready for them, and their size has changed.
+    pub fn count_untaken(&mut self, added: usize, removed: usize) {
+        if removed > added || self.memory.untaken == 0 {
+            self.memory.taken_ms = self.now_ms;
+        }
+        self.memory.untaken = self.memory.untaken + added - removed;
+    }
+
+    /// Whether so much waits for the client to be ready that the protocol must not add to it.
+    pub fn is_untaken_full(&self) -> bool {
+        self.memory.untaken >= self.backlog().max
+    }
+
+    /// Closes the connection if it holds too much, and slowing it down would not help.
+    pub(super) fn count_memory(&mut self, buffered: Buffered) {
+        self.count_unread();
+        let (buffers, declared) = (self.count_buffers(buffered), self.count_declared());
+        if let Err(refusal) = buffers.and(declared)
+            && self.phase == Phase::Running
+            // The broker's own clients have bounds of their own, and must be able to end in order.
+            && !self.login.is_internal
+        {
+            self.fail(refusal);
+        }
+    }
+
+    fn count_buffers(&mut self, buffered: Buffered) -> Result<(), Refusal> {
+        let (memory, unapplied) = (&mut self.memory, self.queues.unapplied_bytes());
+        if let Some(size) = memory.large_message.take() {
+            memory.back_pressure.on_large_message(size, self.now_ms);
+        }
+        memory.back_pressure.update(unapplied, buffered.unfinished, self.now_ms);
+        (memory.held, memory.of_protocol) = (buffered.held, buffered.declared);
+        // Only further input from the client frees these.
+        let needs_input = buffered.unfinished + self.ledgers.transaction_bytes;
+        memory.buffers.set(needs_input + buffered.held + unapplied + self.permissions.grants.answer_bytes);
+        match memory.buffers.exceeded_limit() {
+            Some(max) if needs_input > memory.buffers.bytes() / 2 => {
+                let text = format!(
+                    "unfinished messages and transactions hold {needs_input} bytes, and all connections of the node \
+                     together more than {max}"
+                );
+                Err(Refusal::new(Reason::Exhausted, text))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    pub(super) fn count_declared(&mut self) -> Result<(), Refusal> {
+        let memory = &mut self.memory;
+        let channels = self.ledgers.by_number.len() * CHANNEL_BYTES + self.ledgers.unsettled_bytes;
+        let opened = channels + memory.consumers + memory.of_protocol;
+        let has_opened_more = opened > std::mem::replace(&mut memory.opened, opened);
+        let bytes = opened + self.login.client_properties.encoded_len() + self.queues.own_bytes();
+        let bytes = bytes + self.permissions.grants.grant_bytes;
+        let mut share = memory.declared.share().unwrap_or(usize::MAX);
+        memory.declared.set(bytes + self.routes.trim(share.saturating_sub(bytes)));
+        if !memory.declared.is_node_above(1) {
+            share = share.max(MODEST_OPENED_BYTES);
+        }
+        if has_opened_more && opened > share {
+            let text = format!(
+                "channels, consumers and unacknowledged deliveries hold {opened} bytes, more than this connection's \
+                 share of limits.client_memory_max ({share} bytes)"
+            );
+            return Err(Refusal::new(Reason::Exhausted, text));
+        }
+        Ok(())
+    }
+
+    /// Updates the count of unread output. If the node needs the memory, disconnects a client that does not read.
+    pub(super) fn count_unread(&mut self) {
+        let (memory, bytes) = (&mut self.memory, self.io.output.len());
+        if memory.unread.bytes() == 0 {
+            memory.unread_since_ms = self.now_ms;
+        }
+        memory.unread.set(bytes + memory.untaken);
+        let is_stalled = self.now_ms >= memory.unread_since_ms.max(self.io.written_ms) + SEND_TIMEOUT_MS;
+        // A client that reads its socket may still never get ready for its deliveries.
+        // The broker's own clients take theirs at an operator's pace.
+        let untaken = if self.login.is_internal { 0 } else { memory.untaken };
+        let takes_nothing = self.now_ms >= memory.taken_ms + SEND_TIMEOUT_MS;
+        let stalled = usize::from(is_stalled) * bytes + usize::from(takes_nothing) * untaken;
+        let bytes = bytes + untaken;
+        // Freeing memory is urgent when the node uses more than twice its limit. Answers to gets can cause that: unlike
+        // deliveries, they cannot be skipped and read from the queue's log later.
+        let is_urgent = bytes > 0 && memory.unread.is_node_above(2) && memory.unread.exceeded_limit().is_some();
+        if is_urgent || memory.unread.share().is_some_and(|share| stalled >= share) {
+            let (peer, limit) = (self.endpoints.peer, "limits.client_memory_max");
+            tracing::warn!(%peer, bytes, limit, "connection closed: its client does not read, and the node needs the memory");
+            memory.unread.set(0);
+            self.end(End::HangUp);
+        }
+    }
+
+    #[inline]
+    pub(super) fn unread_bytes(&self) -> usize {
+        self.io.output.len() + self.memory.untaken
+    }
+
+    pub(super) fn backlog(&self) -> OutputBacklog {
+        OutputBacklog::new(self.unread_bytes(), &self.memory.unread, &self.limits)
+    }
+
+    /// Whether the shell should try to write the output before it passes on more deliveries.
+    pub fn is_output_filling(&self) -> bool {
+        self.io.output.len() >= self.backlog().max / 4
+    }
+
+    /// Whether the node is close to pausing publishers.
+    pub fn is_node_busy(&self) -> bool {
+        self.memory.back_pressure.is_node_busy()
+    }
+
+    /// How many requests that can take much memory, such as gets, the client may have in flight now.
+    pub fn requests_max(&self) -> usize {
+        match self.memory.unread.share() {
+            _ if self.io.output.len() >= self.limits.output_bytes_max.min(self.backlog().max) => 0,
+            Some(_) => 1,
+            None => REQUESTS_MAX,
+        }
+    }
+}

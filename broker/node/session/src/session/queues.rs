@@ -1,0 +1,365 @@
+//! The queues that a session uses: a [`QueueClient`] for each, which of them have something to send, and totals over
+//! all.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use rustc_hash::FxHashMap;
+use warren_directory::budget::HeldMemory;
+use warren_directory::directory::NotSent;
+use warren_machines::queue::client::{QueueClient, QueueNotice, Share};
+use warren_proto::queue::Resync;
+use warren_proto::record::{self, Delivery, Events, Outcome, Publish, SessionId};
+
+use super::Limits;
+use super::catch_up::PublishCounts;
+
+/// Sends a session's batches to the queues' leaders.
+pub trait BatchSender {
+    /// Sends a batch to the queue's leader. A batch that could not be sent is offered again: shortly after
+    /// [`NotSent::Full`], otherwise when the queue has a leader or with the next tick.
+    fn send(&mut self, group: u64, batch: bytes::Bytes) -> Result<(), NotSent>;
+
+    /// Asks the leader to repeat deliveries or tells it a stream consumer's credit. The request may be lost, then the
+    /// caller repeats it.
+    fn resync(&mut self, group: u64, request: Resync);
+
+    /// The node that the queue's batches go to, if that is known.
+    fn leader_node(&self, _group: u64) -> Option<u64> {
+        None
+    }
+}
+
+/// The output that waits for the client's socket.
+#[derive(Clone, Copy, Debug)]
+pub struct OutputBacklog {
+    pub(crate) bytes: usize,
+    /// Once this many bytes wait for the client's socket, deliveries are skipped, to be fetched again later: see
+    /// `queue/client/resync.rs`.
+    pub(crate) max: usize,
+    /// The node's memory limit for unread output is used up, so that even a single message must not exceed `max`.
+    pub(crate) is_node_full: bool,
+}
+
+impl OutputBacklog {
+    /// An empty output without a limit, for a session that has no socket.
+    pub const NONE: Self = Self { bytes: 0, max: usize::MAX, is_node_full: false };
+
+    /// The backlog of a connection that has `bytes` of output not yet written to its socket. `unread` is what the
+    /// connection holds of the node's memory budget for such output ([`Limits::unread`]). Deliveries are skipped from
+    /// [`Limits::unread_bytes_max`] bytes on, or earlier if the budget is running low and the connection's share of it
+    /// ([`HeldMemory::share`]) is smaller.
+    pub(crate) fn new(bytes: usize, unread: &HeldMemory, limits: &Limits) -> Self {
+        let max = limits.unread_bytes_max;
+        Self { bytes, max: unread.share().map_or(max, |share| share.min(max)), is_node_full: unread.is_node_above(1) }
+    }
+
+    /// Whether the output is full and the node is over its limit.
+    pub(super) fn is_overflowing(self) -> bool {
+        self.is_node_full && self.bytes >= self.max
+    }
+
+    fn is_half_full(self) -> bool {
+        self.bytes > self.max / 2
+    }
+}
+
+struct Entry {
+    client: QueueClient,
+    /// The queue client may have something to send, and its group id is in [`Queues::dirty`].
+    dirty: bool,
+    /// This queue client's part of the totals in [`Queues`].
+    counted: Counted,
+    /// Whether the queue was sent anything.
+    was_sent: bool,
+    /// The node that the last batch went to.
+    leader: Option<u64>,
+}
+
+#[derive(Clone, Copy, Default)]
+struct Counted {
+    unapplied_bytes: usize,
+    unapplied_commands: u64,
+    needs_tick: bool,
+    stream_consumers: usize,
+    is_behind: bool,
+}
+
+/// The queues that a session uses, with a [`QueueClient`] for each.
+#[derive(Default)]
+pub struct Queues {
+    session: SessionId,
+    pub(super) publish_counts: Arc<PublishCounts>,
+    /// The client of each queue, by group id. Boxed, because most sessions fill few of the table's slots.
+    entries: FxHashMap<u64, Box<Entry>>,
+    dirty: Vec<u64>,
+    /// A batch could not be sent because its peer link or mailbox was full.
+    has_unsent: bool,
+    /// Streams whose consumers get no credit until the client has read more of its output.
+    held_back: Vec<u64>,
+    /// Queues whose deliveries were skipped. The session asks one queue after the other to resend them.
+    behind: VecDeque<u64>,
+    /// The queue that was last asked to resend skipped deliveries.
+    fetching: Option<u64>,
+    /// A delivery was skipped because the node's memory for unread output was used up
+    /// ([`OutputBacklog::is_node_full`]), and it still is.
+    awaits_node: bool,
+    /// Whether classic queues may deliver this session's messages, and deliver to its new consumers, before the publishes
+    /// are committed. A failure can then duplicate a message, so this is not for transactions or for moving messages.
+    pub(super) speculates: bool,
+    /// The number of ticks since the session last heard of a queue.
+    pub(super) silent_ticks: u8,
+    unapplied_bytes: usize,
+    unapplied_commands: u64,
+    /// Number of queue clients that wait for something that can time out.
+    needing_tick: usize,
+    /// Number of consumers of streams.
+    stream_consumers: usize,
+    /// The number of the session's latest broadcast.
+    broadcasts: u64,
+}
+
+impl Queues {
+    pub fn new(session: SessionId) -> Self {
+        Self { session, ..Self::default() }
+    }
+
+    /// Numbers a message for this many queues as a broadcast, if they should share it.
+    pub fn next_broadcast(&mut self, message: &Publish<'_>, queues: usize) -> Option<u64> {
+        message.is_worth_sharing(queues).then(|| {
+            self.broadcasts += 1;
+            self.broadcasts
+        })
+    }
+
+    /// The client of a queue, to send something to the queue. Created at first use.
+    pub fn client(&mut self, group: u64) -> &mut QueueClient {
+        let session = self.session;
+        let entry = self.entries.entry(group).or_insert_with(|| {
+            Box::new(Entry {
+                client: QueueClient::new(session, group),
+                dirty: false,
+                counted: Counted::default(),
+                was_sent: false,
+                leader: None,
+            })
+        });
+        if !entry.dirty {
+            entry.dirty = true;
+            self.dirty.push(group);
+        }
+        entry.client.speculates = self.speculates;
+        &mut entry.client
+    }
+
+    /// The client of a queue that the session has used and that still exists.
+    pub fn known(&mut self, group: u64) -> Option<&mut QueueClient> {
+        if self.entries.contains_key(&group) { Some(self.client(group)) } else { None }
+    }
+
+    /// Settles a message with its queue, if that still exists. `consumer` is 0 for a message from a get. Returns whether the
+    /// queue will be told, see [`QueueClient::settle`].
+    pub(super) fn settle(&mut self, outcome: Outcome, group: u64, message: u64, consumer: u32, now_ms: u64) -> bool {
+        self.known(group).is_some_and(|client| client.settle(outcome, message, consumer, now_ms))
+    }
+
+    /// Removes a deleted queue. `out` gets the outcome of everything that waited for it.
+    pub fn remove(&mut self, group: u64, out: &mut Vec<QueueNotice>) {
+        if let Some(entry) = self.entries.remove(&group) {
+            self.count(entry.counted, Counted::default());
+            entry.client.end(false, out);
+        }
+    }
+
+    /// Handles a queue's crash, and returns whether the session must end. If the queue was never sent anything, the
+    /// requests that wait for it fail, and `out` gets their outcomes. Otherwise a session that still uses the queue
+    /// must end: its command numbers allow no gaps, so it would have to resend commands that may have caused the crash.
+    pub fn crashed(&mut self, group: u64, out: &mut Vec<QueueNotice>) -> bool {
+        match self.entries.get(&group) {
+            Some(entry) if entry.was_sent => entry.client.is_in_use(),
+            Some(_) => {
+                if let Some(entry) = self.entries.remove(&group) {
+                    self.count(entry.counted, Counted::default());
+                    entry.client.end(true, out);
+                }
+                false
+            }
+            None => false,
+        }
+    }
+
+    pub(super) fn leader(&self, group: u64) -> Option<u64> {
+        self.entries.get(&group)?.leader
+    }
+
+    pub(crate) fn groups(&self) -> impl Iterator<Item = u64> {
+        self.entries.keys().copied()
+    }
+
+    /// Number of bytes sent to queues that have not applied them yet.
+    pub fn unapplied_bytes(&self) -> usize {
+        self.unapplied_bytes
+    }
+
+    /// Number of commands sent to queues that have not applied them yet.
+    pub(crate) fn unapplied_commands(&self) -> u64 {
+        self.unapplied_commands
+    }
+
+    /// The bytes and the number of the commands that one queue has not applied yet.
+    pub(super) fn unapplied_in(&self, group: u64) -> (usize, u64) {
+        let entry = self.entries.get(&group);
+        entry.map_or((0, 0), |entry| (entry.client.unapplied_bytes(), entry.client.unapplied_commands()))
+    }
+
+    /// Whether a batch could not be sent in the last flush because its peer link or mailbox was full.
+    pub fn has_unsent(&self) -> bool {
+        self.has_unsent
+    }
+
+    /// Whether [`Queues::tick`] has to be called.
+    pub fn needs_tick(&self) -> bool {
+        self.needing_tick > 0 || self.awaits_node
+    }
+
+    /// Whether a queue has applied everything that the session sent to it.
+    pub fn has_applied_all(&self, group: u64) -> bool {
+        let entry = self.entries.get(&group);
+        entry.is_none_or(|entry| entry.client.is_all_applied())
+    }
+
+    /// Whether a request to the queue waits for its reply.
+    pub(crate) fn has_requests(&self, group: u64) -> bool {
+        let entry = self.entries.get(&group);
+        entry.is_some_and(|entry| entry.client.has_requests())
+    }
+
+    pub(crate) fn is_all_applied(&self) -> bool {
+        self.unapplied_commands == 0 && self.dirty.is_empty()
+    }
+
+    /// Handles timeouts: requests that waited longer than `timeout_ms` fail, and lost batches are sent again.
+    pub fn tick(&mut self, now_ms: u64, timeout_ms: u64, out: &mut Vec<QueueNotice>) {
+        self.silent_ticks = self.silent_ticks.saturating_add(self.needs_tick().into());
+        for (&group, entry) in &mut self.entries {
+            if entry.client.needs_tick() {
+                entry.client.tick(now_ms, timeout_ms, out);
+                if !entry.dirty {
+                    entry.dirty = true;
+                    self.dirty.push(group);
+                }
+            }
+        }
+    }
+
+    pub(super) fn shrink(&mut self) {
+        self.entries.values_mut().for_each(|entry| entry.client.shrink());
+    }
+
+    /// The memory of the queue clients themselves.
+    pub(crate) fn own_bytes(&self) -> usize {
+        self.entries.len() * size_of::<Entry>()
+    }
+
+    /// Skips a delivery if the output has no room for it, and returns whether it did.
+    pub(crate) fn skip(&mut self, events: &Events, delivery: &Delivery, unwritten: OutputBacklog) -> bool {
+        let group = events.group;
+        let is_too_large = unwritten.is_node_full && delivery.payload.len() > unwritten.max;
+        self.awaits_node |= is_too_large;
+        // Reserve room in the output for queues whose deliveries were skipped, or the other queues could starve them.
+        let must_give_way = !self.behind.is_empty() && self.fetching != Some(group) && unwritten.is_half_full();
+        (unwritten.bytes >= unwritten.max || must_give_way || is_too_large)
+            && self.known(group).is_some_and(|client| client.skip(events, delivery))
+    }
+
+    /// Completes the open batches and sends as many as each queue's flow-control window allows. Asks the queues to
+    /// resend skipped deliveries if the client's output has room.
+    pub fn flush(&mut self, unwritten: OutputBacklog, now_ms: u64, sender: &mut impl BatchSender) {
+        self.has_unsent = false;
+        self.flush_dirty(unwritten, now_ms, sender);
+        let is_fetching = |entry: &Entry| entry.client.is_fetching(now_ms);
+        self.fetching.take_if(|group| !self.entries.get(group).is_some_and(|entry| is_fetching(entry)));
+        self.awaits_node &= unwritten.is_node_full;
+        while self.fetching.is_none()
+            && !self.awaits_node
+            && !unwritten.is_half_full()
+            && let Some(group) = self.behind.pop_front()
+        {
+            let (share, bytes_max) = (Share::of(self.stream_consumers), unwritten.max as u64 / 2);
+            let client = self.known(group);
+            if let Some(request) = client.and_then(|client| client.fetch_skipped(bytes_max, share, now_ms)) {
+                sender.resync(group, request);
+                self.fetching = Some(group);
+            }
+            self.flush_dirty(unwritten, now_ms, sender);
+        }
+    }
+
+    fn flush_dirty(&mut self, unwritten: OutputBacklog, now_ms: u64, sender: &mut impl BatchSender) {
+        let is_over = Share::is_over(unwritten.bytes) || unwritten.bytes >= unwritten.max;
+        let mut dirty = std::mem::take(&mut self.dirty);
+        if !is_over {
+            for group in self.held_back.drain(..) {
+                if let Some(entry) = self.entries.get_mut(&group)
+                    && !entry.dirty
+                {
+                    entry.dirty = true;
+                    dirty.push(group);
+                }
+            }
+        }
+        let share = Share::of(self.stream_consumers);
+        for group in dirty.drain(..) {
+            let Some(entry) = self.entries.get_mut(&group) else {
+                continue;
+            };
+            entry.dirty = false;
+            let client = &mut entry.client;
+            client.seal(now_ms);
+            while let Some(batch) = client.next_send() {
+                let (len, (_, publishes)) = (batch.len(), record::peek(&batch));
+                if let Err(error) = sender.send(group, batch) {
+                    client.not_sent(len);
+                    self.has_unsent |= error == NotSent::Full;
+                    break;
+                }
+                (entry.was_sent, entry.leader) = (true, sender.leader_node(group));
+                if publishes > 0 {
+                    self.publish_counts.increment(group);
+                }
+            }
+            let reads =
+                client.send_reads(|read| sender.send(group, read).map(|()| entry.leader = sender.leader_node(group)));
+            self.has_unsent |= reads == Err(NotSent::Full);
+            if let Some(request) = client.take_resync(share, now_ms) {
+                sender.resync(group, request);
+            } else if is_over && client.readers() > 0 {
+                if !self.held_back.contains(&group) {
+                    self.held_back.push(group);
+                }
+            } else if let Some(request) = client.take_credit(share, now_ms) {
+                sender.resync(group, request);
+            }
+            let now = Counted {
+                unapplied_bytes: client.unapplied_bytes(),
+                unapplied_commands: client.unapplied_commands(),
+                needs_tick: client.needs_tick(),
+                stream_consumers: client.readers(),
+                is_behind: client.is_behind(),
+            };
+            let before = std::mem::replace(&mut entry.counted, now);
+            if now.is_behind && !before.is_behind {
+                self.behind.push_back(group);
+            }
+            self.count(before, now);
+        }
+        self.dirty = dirty;
+    }
+
+    fn count(&mut self, before: Counted, now: Counted) {
+        self.unapplied_bytes = self.unapplied_bytes + now.unapplied_bytes - before.unapplied_bytes;
+        self.unapplied_commands = self.unapplied_commands + now.unapplied_commands - before.unapplied_commands;
+        self.needing_tick = self.needing_tick + usize::from(now.needs_tick) - usize::from(before.needs_tick);
+        self.stream_consumers = self.stream_consumers + now.stream_consumers - before.stream_consumers;
+    }
+}

@@ -1,0 +1,162 @@
+//! Waiting for the user's backend, or for the node's lease on the metadata.
+//!
+//! ```text
+//!  a check ── Reason::Undecided ──▶ all input waits ── the answers ──▶ the step is repeated ──▶ input goes on
+//! ```
+//!
+//! A step changes nothing before its last check, so it can be repeated. The session repeats an open, a request, a consume
+//! and a renewal itself. The protocol repeats a [`Session::publish`] or a [`Session::check`], at [`Event::Decided`].
+//! Nothing can overtake the step, not even a close. Deliveries, confirms and heartbeats go on.
+
+use warren_directory::metadata::LAG_POLL_MS;
+use warren_machines::auth::Denial;
+use warren_machines::metadata::{DeclareExchange, DeclareQueue, Destination};
+use warren_machines::queue::client::ChannelId;
+use warren_model::types::Table;
+use warren_proto::queue::Delete;
+
+use super::consume::Consume;
+use super::life::Ending;
+use super::{Asking, Event, Operation, Phase, Reason, Refusal, Session, Step};
+
+/// A request that waits for a permission or for other nodes, with the arguments of the method that repeats it.
+#[derive(Debug)]
+pub(super) enum Retry {
+    InspectExchange(String),
+    DeclareExchange(DeclareExchange),
+    DeleteExchange {
+        name: String,
+        if_unused: bool,
+    },
+    Bind {
+        source: String,
+        destination: Destination,
+        key: String,
+        arguments: Table,
+        is_bound: bool,
+    },
+    InspectQueue {
+        name: String,
+        is_counted: bool,
+        is_to_use: bool,
+    },
+    DeclareQueue {
+        declare: DeclareQueue,
+        is_counted: bool,
+    },
+    DeleteQueue(String, Delete),
+    Purge(String),
+    Get {
+        queue: String,
+        no_ack: bool,
+    },
+    /// `group` is the id that the queue had when the protocol chose the consumer's settings.
+    Consume {
+        id: u32,
+        queue: String,
+        group: Option<u64>,
+        tag: String,
+        consume: Consume,
+    },
+}
+
+impl Retry {
+    pub(super) fn wait(self) -> Step {
+        Operation::Permission(Box::new(self)).wait()
+    }
+}
+
+/// The result of a check; `None` if it is undecided.
+#[inline]
+pub fn decided<T>(result: Result<T, Refusal>) -> Result<Option<T>, Refusal> {
+    match result {
+        Err(refusal) if refusal.reason == Reason::Undecided => Ok(None),
+        result => result.map(Some),
+    }
+}
+
+impl Session {
+    /// Whether a permission or a new token is being checked.
+    #[inline]
+    pub(super) fn awaits_backend(&self) -> bool {
+        self.permissions.grants.is_awaiting() || self.renewal.is_some()
+    }
+
+    #[inline]
+    pub(super) fn is_undecided(&self) -> bool {
+        self.awaits_backend() || self.io.awaits_lease
+    }
+
+    /// Whether a step has to wait for the node's lease. After the publish timeout, it is refused instead.
+    pub(super) fn must_await_lease(&self) -> bool {
+        !self.io.has_lease && self.view.lease().lost_for_ms() < self.limits.publish_timeout_ms
+    }
+
+    /// How soon to look at the metadata again. A crowd that waits for the lease backs off.
+    pub(super) fn metadata_poll_ms(&self) -> u64 {
+        (self.view.lease().lost_for_ms() / 8).clamp(LAG_POLL_MS, 10 * LAG_POLL_MS)
+    }
+
+    /// Refuses unless the catalog has every change that was answered on any node. Undecided while that may still come.
+    pub(super) fn check_current(&mut self) -> Result<(), Refusal> {
+        self.io.awaits_lease |= self.must_await_lease();
+        let reason = if self.io.awaits_lease { Reason::Undecided } else { Reason::InternalError };
+        match self.is_catalog_current() {
+            true => Ok(()),
+            false => Err(Refusal::new(reason, "the cluster's metadata are not available at present")),
+        }
+    }
+
+    #[inline]
+    pub(super) fn is_catalog_current(&self) -> bool {
+        self.io.has_lease && !self.io.has_given_up
+    }
+
+    pub(super) fn on_asked(&mut self, asking: Asking, answer: Result<(), Denial>, ttl_ms: u64) {
+        if self.ending == Ending::No
+            && self.permissions.grants.on_answer(asking, (answer, ttl_ms), self.now_ms, &mut self.effects)
+        {
+            self.repeat_undecided();
+        }
+    }
+
+    /// Repeats the steps that wait, once the backend has answered everything.
+    pub(super) fn repeat_undecided(&mut self) {
+        if self.permissions.grants.is_awaiting() {
+            return;
+        }
+        if matches!(self.phase, Phase::Opening | Phase::Switching) {
+            return self.try_open(&self.vhost.clone());
+        }
+        self.continue_renewal();
+        let waiting = self.operations.iter().filter(|(_, operation)| matches!(operation, Operation::Permission(_)));
+        for channel in waiting.map(|(channel, _)| *channel).collect::<Vec<_>>() {
+            self.resume(channel, |session, operation| match operation {
+                Operation::Permission(retry) => session.repeat(channel, *retry),
+                other => other.wait(),
+            });
+        }
+        self.events.push_back(Event::Decided);
+    }
+
+    pub(super) fn repeat(&mut self, channel: ChannelId, retry: Retry) -> Step {
+        match retry {
+            Retry::InspectExchange(name) => self.inspect_exchange(channel, &name),
+            Retry::DeclareExchange(declare) => self.declare_named_exchange(channel, declare),
+            Retry::DeleteExchange { name, if_unused } => self.delete_exchange(channel, &name, if_unused),
+            Retry::Bind { source, destination, key, arguments, is_bound } => {
+                self.bind(channel, &source, destination, (&key, &arguments), is_bound)
+            }
+            Retry::InspectQueue { name, is_counted, is_to_use } => {
+                self.inspect_queue(channel, &name, is_counted, is_to_use)
+            }
+            Retry::DeclareQueue { declare, is_counted } => self.declare(channel, declare, is_counted),
+            Retry::DeleteQueue(name, delete) => self.delete_queue(channel, &name, delete),
+            Retry::Purge(name) => self.purge(channel, &name),
+            Retry::Get { queue, no_ack } => self.get(channel, &queue, no_ack),
+            Retry::Consume { id, queue, group, tag, consume } => {
+                self.attach(channel, id, (&queue, group), &tag, consume)
+            }
+        }
+    }
+}

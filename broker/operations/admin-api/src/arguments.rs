@@ -1,0 +1,95 @@
+//! Converts field tables and message properties to plain JSON, and JSON to tables. A round trip turns a field type that
+//! JSON lacks into the closest type that JSON has.
+
+use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value as Json, json};
+pub use warren_model::types::from_json;
+use warren_model::types::table::{Table, Value as Field};
+use warren_model::types::{Properties, ShortStr};
+
+pub fn to_json(table: &Table) -> Json {
+    let mut fields = Map::new();
+    for (name, field) in table.iter() {
+        // Of equal names, the broker reads and validates the first.
+        fields.entry(name.to_string()).or_insert_with(|| value(field));
+    }
+    Json::Object(fields)
+}
+
+/// The properties that are set, under AMQP's names.
+pub fn properties_to_json(properties: &Properties) -> Map<String, Json> {
+    let texts = [
+        ("content_type", &properties.content_type),
+        ("content_encoding", &properties.content_encoding),
+        ("correlation_id", &properties.correlation_id),
+        ("reply_to", &properties.reply_to),
+        ("expiration", &properties.expiration),
+        ("message_id", &properties.message_id),
+        ("type", &properties.kind),
+        ("user_id", &properties.user_id),
+        ("app_id", &properties.app_id),
+        ("cluster_id", &properties.cluster_id),
+    ];
+    let texts = texts.into_iter().filter_map(|(key, text)| Some((key, text.as_ref()?.as_str().into())));
+    let numbers = [
+        ("delivery_mode", properties.delivery_mode.map(u64::from)),
+        ("priority", properties.priority.map(u64::from)),
+        ("timestamp", properties.timestamp),
+    ];
+    let numbers = numbers.into_iter().filter_map(|(key, number)| Some((key, number?.into())));
+    let headers = properties.headers.as_ref().map(|headers| ("headers", to_json(headers)));
+    let all = texts.chain(numbers).chain(headers);
+    all.map(|(key, value): (&str, Json)| (key.to_owned(), value)).collect()
+}
+
+fn value(field: &Field) -> Json {
+    match field {
+        Field::Decimal { scale, value } => json!(f64::from(*value) / 10_f64.powi((*scale).into())),
+        Field::Array(items) => items.iter().map(value).collect(),
+        Field::Table(table) => to_json(table),
+        scalar => typed(scalar).1,
+    }
+}
+
+/// A field table: `[["x-max-length","long",5],...]`, as rabbitmqctl writes one in JSON.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct Arguments(pub Vec<Argument>);
+
+/// A field's name, the name of its type, and its value.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct Argument(pub String, pub String, pub Json);
+
+impl From<&Table> for Arguments {
+    fn from(table: &Table) -> Self {
+        let argument = |(name, field): &(ShortStr, Field)| {
+            let (kind, value) = typed(field);
+            Argument(name.to_string(), kind.to_owned(), value)
+        };
+        Self(table.iter().map(argument).collect())
+    }
+}
+
+/// Returns RabbitMQ's name for an AMQP field's type, and the field's value as JSON. Bytes that are not text show as
+/// U+FFFD.
+fn typed(field: &Field) -> (&'static str, Json) {
+    match field {
+        Field::Bool(value) => ("bool", json!(value)),
+        Field::I8(value) => ("byte", json!(value)),
+        Field::U8(value) => ("unsignedbyte", json!(value)),
+        Field::I16(value) => ("short", json!(value)),
+        Field::U16(value) => ("unsignedshort", json!(value)),
+        Field::I32(value) => ("signedint", json!(value)),
+        Field::U32(value) => ("unsignedint", json!(value)),
+        Field::I64(value) => ("long", json!(value)),
+        Field::F32(value) => ("float", json!(value)),
+        Field::F64(value) => ("double", json!(value)),
+        Field::Decimal { scale, value } => ("decimal", json!([scale, value])),
+        Field::LongStr(bytes) => ("longstr", json!(String::from_utf8_lossy(bytes))),
+        Field::ByteArray(bytes) => ("binary", json!(String::from_utf8_lossy(bytes))),
+        Field::Timestamp(seconds) => ("timestamp", json!(seconds)),
+        Field::Void => ("void", Json::Null),
+        Field::Array(items) => ("array", items.iter().map(|item| json!(typed(item))).collect()),
+        Field::Table(table) => ("table", json!(Arguments::from(table))),
+    }
+}

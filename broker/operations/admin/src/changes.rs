@@ -1,0 +1,114 @@
+//! Changes of the metadata, and of queues through their leaders.
+
+use futures_util::future::{BoxFuture, FutureExt as _};
+use serde_json::json;
+use warren_admin_api::{Cause, Request};
+use warren_machines::metadata::{Change, Kind, Outcome, Queue, Refusal};
+use warren_proto::queue::{self, reply::Kind as Reply};
+use warren_proto::record::Command;
+
+use super::local::Replica;
+use super::one_shot::ask_queue;
+use super::{Admin, Failure, Rows};
+
+impl Admin {
+    /// Submits a change to the metadata.
+    pub fn submit(&self, change: Change) -> BoxFuture<'_, Rows> {
+        Box::pin(self.metadata.submit(change).map(|outcome| match outcome {
+            Ok(Outcome::Done | Outcome::Queue(_)) => Ok(Vec::new()),
+            Ok(Outcome::Refused(refusal)) => Err(match refusal {
+                Refusal::NoUser(user) => Failure::new(Cause::NoUser, format!("User \"{user}\" does not exist")),
+                Refusal::UserExists(user) => Failure::new(Cause::Failed, format!("User \"{user}\" already exists")),
+                Refusal::NoVhost(vhost) => Failure::refused(format!("Virtual host {vhost} does not exist")),
+                Refusal::NoParameter => Failure::refused(refusal.to_string()),
+                other => Failure::invalid(other.to_string()),
+            }),
+            Err(_) => Err(Failure::unavailable()),
+        }))
+    }
+
+    /// Until a migration's switch is committed, the messages here are copies that the switch relies on.
+    fn check_moved(&self, vhost: &str) -> Result<(), Failure> {
+        match self.view.catalog().stage(vhost).has_moved() {
+            true => Ok(()),
+            false => Err(Failure::invalid(Refusal::Migrating(vhost.into()).to_string())),
+        }
+    }
+
+    pub(super) async fn purge(&self, vhost: &str, name: &str) -> Rows {
+        self.check_moved(vhost)?;
+        let queue = self.queue(vhost, name, Cause::Invalid)?;
+        if queue.kind == Kind::Stream {
+            let text = format!("queue.purge not supported by stream queues {}", queue.resource());
+            return Err(Failure::refused(text));
+        }
+        match ask_queue(self.directory.clone(), queue.group, &Command::Purge).await {
+            Some(Reply::Purged(_)) => Ok(Vec::new()),
+            _ => Err(Failure::unavailable()),
+        }
+    }
+
+    /// Whether no replica can report the queue's contents: all wait to be restored, or a majority has crashed.
+    async fn has_no_usable_replica(&self, queue: &Queue) -> bool {
+        let replicas = self.replicas_of(vec![queue.group]).await.remove(&queue.group);
+        let replicas = replicas.unwrap_or_default();
+        let waits = |node: &u64| replicas.iter().any(|replica| replica.node == *node && waits_for_leader(replica));
+        let crashed = replicas.iter().filter(|replica| replica.crash.is_some()).count();
+        queue.replicas().iter().all(waits) || 2 * crashed > queue.replicas().len()
+    }
+
+    /// The row has the number of ready messages that were deleted with the queue.
+    pub(super) async fn delete_queue(&self, request: &Request) -> Rows {
+        let (vhost, name) = (request.name("vhost"), request.name("queue"));
+        let delete = queue::Delete { if_unused: request.is_set("if_unused"), if_empty: request.is_set("if_empty") };
+        // Scripts expect a usage error for an unknown queue.
+        let queue = self.hidden_named(vhost, name).map_or_else(|| self.queue(vhost, name, Cause::Usage), Ok)?;
+        let catalog = self.view.catalog();
+        let is_left = |node: &u64| !catalog.is_gone(*node);
+        let has_nobody = || queue.is_lost() || !queue.replicas().iter().any(is_left);
+        if !queue.is_transient() && (has_nobody() || self.has_no_usable_replica(&queue).await) {
+            if delete.if_empty || delete.if_unused {
+                let text = format!("no replica of {} can tell whether it is empty or unused", queue.resource());
+                return Err(Failure::refused(text));
+            }
+            self.submit(Change::DiscardQueue { group: queue.group }).await?;
+            return Ok(vec![json!({"messages": "an unknown number of"}).to_string()]);
+        }
+        if queue.is_hidden() {
+            return Err(Failure::refused(format!("'{name}' in vhost '{vhost}' can only be deleted once it is lost")));
+        }
+        self.check_moved(vhost)?;
+        match ask_queue(self.directory.clone(), queue.group, &Command::Delete(delete)).await {
+            Some(Reply::Deleted(deleted)) => {
+                self.submit(Change::DeleteQueue { group: queue.group }).await?;
+                Ok(vec![json!({"messages": deleted.count}).to_string()])
+            }
+            Some(Reply::DeleteRefused(refused)) => {
+                let why = if refused.in_use { "in use" } else { "not empty" };
+                Err(Failure::refused(format!("queue '{name}' in vhost '{vhost}' {why}")))
+            }
+            _ => Err(Failure::unavailable()),
+        }
+    }
+}
+
+/// Whether a replica cannot be elected until a leader has restored it: it may have lost its log, or it is new and was
+/// never added to its group.
+fn waits_for_leader(replica: &Replica) -> bool {
+    replica.may_have_lost_log || (replica.last_index == Some(0) && !replica.voters.contains(&replica.node))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_replica_that_was_never_added_to_its_group_waits_for_a_leader() {
+        let replica = |node, last_index| Replica { node, last_index, voters: vec![1], ..Replica::default() };
+        assert!(waits_for_leader(&Replica { may_have_lost_log: true, ..replica(1, Some(0)) }));
+        assert!(waits_for_leader(&replica(2, Some(0))));
+        assert!(!waits_for_leader(&replica(1, Some(0))), "a voter of a new group");
+        assert!(!waits_for_leader(&replica(2, Some(7))), "it has entries");
+        assert!(!waits_for_leader(&replica(2, None)), "its log is unknown");
+    }
+}

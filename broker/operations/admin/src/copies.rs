@@ -1,0 +1,60 @@
+//! Collects the answers for a node that has no room to rebuild its store: see [`warren_directory::copies`].
+
+use tokio::sync::watch;
+use warren_admin_api::{Cause, Request};
+use warren_directory::copies::{self, Verdict};
+use warren_model::name::node_id;
+
+use super::local::Question;
+use super::{Admin, Failure, Rows, json};
+
+/// The latest verification of this node's store that another node has asked for.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Verification {
+    /// Chosen by that node.
+    pub id: u64,
+    /// Whether every record could be read; `None` until that is known.
+    pub is_intact: Option<bool>,
+}
+
+impl Admin {
+    /// Whoever has the store watches this, and fills in the result.
+    pub fn verification(&self) -> &watch::Sender<Verification> {
+        &self.verification
+    }
+
+    /// Begins the verification with this id, unless it is the latest. Returns its result so far.
+    pub(super) fn verify_here(&self, id: u64) -> Verdict {
+        self.verification.send_if_modified(|latest| {
+            let is_new = latest.id != id;
+            if is_new {
+                *latest = Verification { id, is_intact: None };
+            }
+            is_new
+        });
+        match self.verification.borrow().is_intact {
+            None => Verdict::Reading,
+            Some(true) => Verdict::Intact,
+            Some(false) => Verdict::Damaged,
+        }
+    }
+
+    /// The rows are `null` and the [`copies::Copies`]. There are none while a verification runs: the caller then asks again
+    /// with the same id.
+    pub(super) async fn verify_copies(&self, request: &Request) -> Rows {
+        let (asking, id) = (node_id(request.text("node")?), request.parse("id")?);
+        let refusal = |why: String| Failure::new(Cause::Temporary, why);
+        if !self.directory.is_up_to_date() {
+            return Err(refusal("the other nodes have no majority".to_owned()));
+        }
+        let (catalog, found) = (self.catalog(), self.replicas_of(Vec::new()).await);
+        let replica = |group, node| found.get(&group)?.iter().find(|replica| replica.node == node).cloned();
+        let copies = copies::find(&catalog, asking, replica).map_err(refusal)?;
+        let answers = self.ask_all(Question::Verify { id }).await;
+        let verdict = |node| serde_json::from_str(answers.iter().find(|answer| answer.0 == node)?.1.first()?).ok();
+        Ok(match copies::are_verified(&catalog, asking, verdict).map_err(refusal)? {
+            true => [json(&())].into_iter().chain(copies.iter().map(json)).collect(),
+            false => Vec::new(),
+        })
+    }
+}

@@ -1,0 +1,149 @@
+//! Tries a login for an operator, and says what each backend has answered and what the user may do.
+
+use std::net::{IpAddr, Ipv4Addr};
+
+use futures_util::future::join_all;
+use serde_json::{Value, json};
+use warren_admin_api::Request;
+use warren_directory::clock;
+use warren_machines::auth::{Claim, Denial, Password, Principal, Question, Rights, may_connect_from};
+use warren_machines::metadata::Access::{Configure, Read, Write};
+use warren_machines::metadata::Catalog;
+use warren_session::logins::Trace;
+
+use super::{Admin, Failure, Rows};
+
+/// Each virtual host costs a request to the backend's server.
+const VHOSTS_MAX: usize = 50;
+
+fn claim(request: &Request) -> Result<Claim, Failure> {
+    let peer = request.parse::<Option<IpAddr>>("from")?.unwrap_or(IpAddr::V4(Ipv4Addr::LOCALHOST));
+    let password = (!request.is_set("certificate")).then(|| Password(request.name("password").into()));
+    Ok(Claim {
+        peer,
+        user: request.name("user").to_owned(),
+        password,
+        is_http: request.is_set("http"),
+        client_id: None,
+    })
+}
+
+/// One line of an explanation, with the steps that have led to it.
+fn finding(subject: &str, yes: &str, outcome: Result<(), &Denial>, trace: &Trace) -> Value {
+    let result = match outcome {
+        Ok(()) => yes,
+        Err(Denial::Failed(_)) => "failed",
+        Err(Denial::Refused(_) | Denial::Disclosed(_)) => "refused",
+    };
+    json!({"subject": subject, "result": result, "reason": outcome.err().map(Denial::to_string), "steps": trace.take()})
+}
+
+/// The permissions that are known without asking a server.
+fn permissions(principal: &Principal, catalog: &Catalog) -> Vec<String> {
+    let mut lines = Vec::new();
+    match &principal.rights {
+        Rights::Scopes(scopes) => lines.extend(scopes.iter().map(ToString::to_string)),
+        Rights::Remote(remote) => {
+            lines.push(format!(
+                "{} is asked for each one; try --queue, --exchange and --routing-key",
+                remote.backend.name()
+            ));
+        }
+        Rights::All | Rights::Local => {
+            for vhost in catalog.vhosts().map(|vhost| &vhost.name) {
+                let Some(permission) = catalog.permission(&principal.name, vhost) else { continue };
+                let [configure, write, read] = [Configure, Write, Read].map(|access| permission.text(access));
+                lines.push(format!("vhost '{vhost}': configure '{configure}', write '{write}', read '{read}'"));
+                for (exchange, keys) in
+                    catalog.topic_permissions(&principal.name, vhost).iter().flat_map(|all| all.iter())
+                {
+                    let [write, read] = [Write, Read].map(|access| keys.text(access));
+                    lines.push(format!("vhost '{vhost}', topics of '{exchange}': write '{write}', read '{read}'"));
+                }
+            }
+        }
+    }
+    lines
+}
+
+impl Admin {
+    pub(super) async fn authenticate_user(&self, request: &Request) -> Rows {
+        let claim = claim(request)?;
+        let wrong = |_| Failure::invalid(format!("Error: failed to authenticate user \"{}\"", claim.user));
+        self.logins.log_in(&self.view, &claim).await.map(|_| Vec::new()).map_err(wrong)
+    }
+
+    /// One row with `backends`, and with `user` and `checks` if the login is accepted. No answer comes from the cache.
+    pub(super) async fn explain_login(&self, request: &Request) -> Rows {
+        let (claim, trace, mut backends) = (claim(request)?, Trace::recording(), Vec::new());
+        for pair in self.logins.chain_for(&claim) {
+            let outcome = self.logins.try_pair(&self.view, *pair, &claim, &trace).await.map_err(|(_, denial)| denial);
+            backends.push(finding(&pair.to_string(), "accepted", outcome.as_ref().map(drop), &trace));
+            let Ok(principal) = outcome else { continue };
+            if !may_connect_from(&principal.name, claim.peer, &self.info.loopback_users) {
+                let denial = Denial::Refused(format!("user '{}' can only connect via localhost", principal.name));
+                backends.push(finding("loopback_users", "", Err(&denial), &trace));
+                break;
+            }
+            let catalog = self.view.catalog();
+            let user = json!({
+                "name": principal.name.as_str(),
+                "tags": Vec::from_iter(principal.tags(&catalog)),
+                "expires_in_s": principal.expires_ms.map(|at_ms| at_ms.saturating_sub(clock::now_ms()) / 1_000),
+                "permissions": permissions(&principal, &catalog),
+            });
+            let checks = self.check_permissions(request, &principal, claim.peer).await?;
+            return Ok(vec![json!({"backends": backends, "user": user, "checks": checks}).to_string()]);
+        }
+        Ok(vec![json!({"backends": backends}).to_string()])
+    }
+
+    /// Checks the objects that the request names, or else the virtual hosts.
+    async fn check_permissions(&self, request: &Request, who: &Principal, peer: IpAddr) -> Result<Vec<Value>, Failure> {
+        let exchange = request.optional("exchange").map(|name| if name.is_empty() { "amq.default" } else { name });
+        let mut questions = vec![Question::Vhost(peer)];
+        if let Some(queue) = request.optional("queue") {
+            questions.extend([Configure, Write, Read].map(|access| Question::Queue(access, queue)));
+        }
+        if let Some(exchange) = exchange {
+            questions.extend([Configure, Write, Read].map(|access| Question::Exchange(access, exchange)));
+        }
+        if let Some((exchange, key)) = exchange.zip(request.optional("routing_key")) {
+            questions.extend([Write, Read].map(|access| Question::Topic(access, exchange, key)));
+        }
+        let catalog = self.view.catalog();
+        let mut vhosts: Vec<&str> = catalog.vhosts().map(|vhost| vhost.name.as_str()).collect();
+        vhosts.sort_unstable();
+        if let Some(named) = request.optional("vhost").or_else(|| (questions.len() > 1).then_some("/")) {
+            vhosts.retain(|vhost| *vhost == named);
+            if vhosts.is_empty() {
+                return Err(Failure::invalid(format!("Virtual host '{named}' does not exist")));
+            }
+        }
+        let mut checks = Vec::new();
+        for vhost in vhosts.iter().take(VHOSTS_MAX) {
+            for question in &questions {
+                checks.push(self.check_permission(who, vhost, *question));
+            }
+        }
+        let mut checks = join_all(checks).await;
+        if vhosts.len() > VHOSTS_MAX {
+            let subject = format!("{} more vhosts", vhosts.len() - VHOSTS_MAX);
+            checks
+                .push(json!({"subject": subject, "result": "not checked", "reason": "name one with -p", "steps": []}));
+        }
+        Ok(checks)
+    }
+
+    async fn check_permission(&self, who: &Principal, vhost: &str, question: Question<&str>) -> Value {
+        let subject = match question {
+            Question::Vhost(_) => format!("enter vhost '{vhost}'"),
+            Question::Queue(access, name) => format!("{access} queue '{name}'"),
+            Question::Exchange(access, name) => format!("{access} exchange '{name}'"),
+            Question::Topic(access, exchange, key) => format!("{access} topic '{key}' in exchange '{exchange}'"),
+        };
+        let trace = Trace::recording();
+        let outcome = self.logins.ask(&self.view, who, vhost, question, &trace).await;
+        finding(&subject, "allowed", outcome.as_ref().copied(), &trace)
+    }
+}

@@ -1,0 +1,88 @@
+//! A short-lived session that sends a few commands to a queue on behalf of an operator. Unlike the
+//! [internal client](warren_session::internal), it has no user, counts against no limit, and reaches exclusive and hidden queues.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::mpsc;
+use tokio::time::{interval, timeout};
+use warren_directory::directory::{Directory, SessionEvent};
+use warren_proto::queue::reply::Kind as Reply;
+use warren_proto::record::{BatchWriter, Command, Delivery, Events, SessionId};
+
+/// The interval at which the operator's command is resent to the queue until a reply arrives.
+const RESEND_INTERVAL: Duration = Duration::from_millis(500);
+/// How long to wait for the queue's reply to the operator's command.
+const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Sends a command to the queue's leader on any node. Returns `None` on timeout, or if the queue is deleted meanwhile.
+pub(super) async fn ask_queue(directory: Arc<Directory>, group: u64, command: &Command<'_>) -> Option<Reply> {
+    let (reply, _) = ask_for_message(directory, group, command).await?;
+    Some(reply)
+}
+
+/// Like [`ask_queue`], for a command whose reply may come with a message.
+pub(super) async fn ask_for_message(
+    directory: Arc<Directory>,
+    group: u64,
+    command: &Command<'_>,
+) -> Option<(Reply, Option<Delivery>)> {
+    let mut batch = BatchWriter::new(SessionId::SYSTEM, 1);
+    batch.push(command);
+    let has_reply = |events: &Events| events.replies.iter().any(|(_, reply)| reply.kind.is_some());
+    let events = ask(directory, group, vec![batch], has_reply, REPLY_TIMEOUT).await?;
+    let reply = events.replies.into_iter().find_map(|(_, reply)| reply.kind)?;
+    Some((reply, events.deliveries.into_iter().next()))
+}
+
+/// Sends batches whose commands are numbered from 1, and waits until they are applied. Returns whether the queue has
+/// accepted all; `None` on timeout, or if the queue is deleted meanwhile.
+pub(super) async fn apply(
+    directory: Arc<Directory>,
+    group: u64,
+    batches: Vec<BatchWriter>,
+    timeout: Duration,
+) -> Option<bool> {
+    let last_seq = batches.last()?.next_seq() - 1;
+    let is_applied = move |events: &Events| events.applied >= last_seq || !events.refused.is_empty();
+    let events = ask(directory, group, batches, is_applied, timeout).await?;
+    Some(events.refused.is_empty())
+}
+
+async fn ask(
+    directory: Arc<Directory>,
+    group: u64,
+    batches: Vec<BatchWriter>,
+    is_answer: impl Fn(&Events) -> bool + 'static,
+    within: Duration,
+) -> Option<Events> {
+    // The task ends the session even if the caller has stopped waiting.
+    let task = actix_rt::spawn(async move {
+        let (events_tx, mut events_rx) = mpsc::unbounded_channel();
+        let session = directory.open_session(events_tx);
+        let (mut leader, mut resend) = (directory.watch(group, session), interval(RESEND_INTERVAL));
+        let batches: Vec<_> = batches.into_iter().map(|batch| batch.with_session(session).finish()).collect();
+        let answer = async {
+            loop {
+                tokio::select! {
+                    _ = resend.tick() => resend.reset(),
+                    event = events_rx.recv() => match event? {
+                        SessionEvent::Events(events) if is_answer(&events) => return Some(events),
+                        SessionEvent::Leader { leader: new, .. } => leader = new,
+                        SessionEvent::QueueGone { .. } | SessionEvent::QueueCrashed { .. } => return None,
+                        SessionEvent::Close { .. } => return None,
+                        // This session belongs to no user or vhost, and has no channels for direct replies.
+                        _ => continue,
+                    },
+                }
+                // Ignore a failed send: the commands are resent every `RESEND_INTERVAL`.
+                let _ = batches.iter().try_for_each(|batch| directory.send(group, &leader, batch.clone()));
+            }
+        };
+        let answer = timeout(within, answer).await;
+        directory.end_session_in(group, session);
+        directory.close_session(session);
+        answer.ok()?
+    });
+    task.await.ok()?
+}

@@ -1,0 +1,112 @@
+//! The options for MQTT clients.
+
+use warren_machines::auth::{CertLogin, CertName, SanType};
+use warren_machines::mqtt_settings::Settings;
+use warren_model::mqtt::topic::Mapping;
+use warren_proto::tls::Settings as TlsSettings;
+
+use crate::options::parsers::*;
+use crate::options::{Opt, fields, prefixed, sections};
+use crate::rabbitmq::Spelling::{Count, Limit, Path, Same, Switch, Words};
+use crate::sections::SAN_TYPES;
+use crate::{Address, Limits, tls};
+
+const CLIENT_IDS: &[(&str, Option<CertLogin>)] = &[
+    ("none", None),
+    ("distinguished_name", Some(CertLogin::DistinguishedName)),
+    ("common_name", Some(CertLogin::CommonName)),
+    ("subject_alternative_name", Some(CertLogin::SubjectAlternativeName)),
+];
+const MAPPINGS: &[(&str, Mapping)] =
+    &[("plain", Mapping::Plain), ("sparkplug", Mapping::Sparkplug), ("exact", Mapping::Exact)];
+const SPARKPLUG: &[(&str, &str)] = &[("true", "sparkplug"), ("false", "plain")];
+
+sections! {
+    pub struct Mqtt {
+        /// Where MQTT clients connect; empty: disabled
+        listen: Vec<Address> => addresses(),
+        /// The same with TLS, which has the settings of the section tls
+        tls_listen: Vec<Address> => addresses(),
+        /// Clients come through a proxy that announces their addresses with the PROXY protocol
+        proxy_protocol: bool => switch().rabbitmq("mqtt.proxy_protocol", Switch),
+        /// Maximum MQTT connections on this node; 0: as many as it may open files, less a reserve for AMQP
+        connections_max: usize => count().rabbitmq("mqtt.max_connections", Count),
+        /// Whether a client without a user name logs in as users.anonymous_login_user
+        allow_anonymous: bool = true => switch().rabbitmq("mqtt.allow_anonymous", Switch),
+        /// Time a client has to log in
+        login_timeout_ms: u64 = 10_000 => number("MS", 100..=600_000).rabbitmq("mqtt.login_timeout", Limit),
+        /// The client certificate field that the client id must equal
+        cert_client_id_from: Option<CertLogin> => one_of(CLIENT_IDS).rabbitmq("mqtt.ssl_cert_client_id_from", Same),
+        /// The type of subject alternative name that holds the client id
+        cert_client_id_san_type: SanType => one_of(SAN_TYPES).rabbitmq("mqtt.ssl_cert_login_san_type", Same),
+        /// Which one of that type, from 0
+        cert_client_id_san_index: usize => number("N", 0..=1000).rabbitmq("mqtt.ssl_cert_login_san_index", Same),
+        /// Incomplete: see [`Mqtt::settings`].
+        protocol: Settings => protocol(),
+        websocket: WebSocket => prefixed("websocket_", WebSocket::options()),
+    }
+
+    pub struct WebSocket {
+        /// Where MQTT clients connect with WebSocket; empty: disabled
+        listen: Vec<Address> => addresses(),
+        /// The same with TLS
+        tls_listen: Vec<Address> => addresses(),
+        /// The path in their URLs
+        path: String = "/ws".into() => url_path().rabbitmq("web_mqtt.ws_path", Path),
+        /// Sites whose pages may connect; empty: all
+        allow_origins: Vec<String> => texts("ORIGIN,..."),
+        /// They come through a proxy that announces their addresses with the PROXY protocol
+        proxy_protocol: bool => switch().rabbitmq("web_mqtt.proxy_protocol", Switch),
+        /// See [`crate::Tls::for_https`].
+        tls: TlsSettings => tls::options("tls_", &["server_name"]),
+    }
+}
+
+fn protocol() -> Vec<Opt<Settings>> {
+    fields!(Settings {
+        /// The virtual host of a client for which nothing else names one
+        vhost => non_empty("NAME").rabbitmq("mqtt.vhost", Same),
+        /// The topic exchange that all messages pass
+        exchange => non_empty("NAME").rabbitmq("mqtt.exchange", Same),
+        /// Whether a client without a user name logs in with the name in its certificate
+        cert_login => switch().rabbitmq("mqtt.ssl_cert_login", Switch),
+        /// Maximum unacknowledged deliveries per client
+        prefetch => number("N", 1..=65_535).rabbitmq("mqtt.prefetch", Limit),
+        /// The longest time for which a session outlives its connection; 4294967295: for ever
+        session_expiry_max_s => number("S", 0..=u32::MAX.into())
+            .rabbitmq("mqtt.max_session_expiry_interval_seconds", Words(&[("infinity", "4294967295")])),
+        /// The longest keep alive of an MQTT 5 client; 0: no limit
+        keep_alive_max_s => number("S", 0..=65_535),
+        /// The largest CONNECT packet
+        connect_size_max => bytes(128..=256 << 20).rabbitmq("mqtt.max_packet_size_unauthenticated", Limit),
+        /// The largest of all later packets
+        packet_size_max => bytes(128..=256 << 20).rabbitmq("mqtt.max_packet_size_authenticated", Limit),
+        /// Maximum topic aliases per connection and direction
+        topic_alias_max => number("N", 0..=65_535).rabbitmq("mqtt.topic_alias_maximum", Same),
+        /// Whether a refused publish or subscription ends the connection
+        disconnect_on_unauthorized => switch().rabbitmq("mqtt.disconnect_on_unauthorized", Switch),
+        /// How topics become routing keys
+        topics => one_of(MAPPINGS).rabbitmq("mqtt.sparkplug", Words(SPARKPLUG)),
+        /// Maximum sessions per virtual host, with or without a connection
+        sessions_max => number("N", 1..=1_000_000_000),
+        /// Maximum retained messages per virtual host
+        retained_max => number("N", 1..=1_000_000_000).rabbitmq("mqtt.retained_message_store.max_messages", Limit),
+        /// Maximum total size of a virtual host's retained messages and wills
+        retained_bytes_max => bytes(1..=1 << 40).rabbitmq("mqtt.retained_message_store.max_size_bytes", Limit),
+    })
+}
+
+impl Mqtt {
+    /// What the protocol needs to know. Each account of a store gets a quarter of `limits.client_memory_max`.
+    pub fn settings(&self, limits: &Limits) -> Settings {
+        let (san_type, san_index) = (self.cert_client_id_san_type, self.cert_client_id_san_index);
+        let cert_client_id = self.cert_client_id_from.map(|from| CertName { from, san_type, san_index });
+        Settings { cert_client_id, store_memory_max: limits.client_bytes_max() as u64 / 4, ..self.protocol.clone() }
+    }
+
+    /// Whether any of its ports is open.
+    pub fn listens(&self) -> bool {
+        let Self { listen, tls_listen, websocket, .. } = self;
+        [listen, tls_listen, &websocket.listen, &websocket.tls_listen].iter().any(|addresses| !addresses.is_empty())
+    }
+}

@@ -1,0 +1,148 @@
+//! Limits for what is expensive in the HTTP API: long responses, large request bodies and replays.
+//!
+//! A client first waits for its own share, and only then for the node's total. So a client with many requests, or slow
+//! ones, delays only itself. Waiting requests are served in order.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::sync::Arc;
+
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use warren_directory::contain::contain_future;
+use warren_directory::files::Sockets;
+use warren_machines::auth::UserKey;
+use warren_net::listener::InternalSessions;
+
+use super::console::replay;
+use super::response::{Handled, Response};
+
+/// How many bodies of the largest size may be in memory. One user may hold one.
+const LARGE_BODIES: usize = 3;
+/// How many responses of heavy routes may be in progress, in total and for one user.
+const HEAVY_MAX: usize = 8;
+const HEAVY_PER_USER_MAX: usize = 3;
+
+/// Everything that the requests of authenticated users wait for.
+pub(super) struct Budget {
+    pub(super) sessions: InternalSessions,
+    /// A permit is one byte.
+    pub(super) large_bodies: Permits<UserKey>,
+    pub(super) heavy: Permits<UserKey>,
+    /// Each running [`replay`] holds one permit.
+    pub(super) replays: Permits<UserKey>,
+}
+
+impl Budget {
+    pub(super) fn new(sessions: InternalSessions, body_size_max: usize) -> Self {
+        Self {
+            sessions,
+            large_bodies: Permits::new(LARGE_BODIES * body_size_max, body_size_max),
+            heavy: Permits::new(HEAVY_MAX, HEAVY_PER_USER_MAX),
+            replays: replay::permits(Sockets::of_process().internal),
+        }
+    }
+}
+
+/// A semaphore of which each client may hold only a share. `K` identifies a client.
+pub(super) struct Permits<K> {
+    total: Arc<Semaphore>,
+    share: usize,
+    /// One semaphore of `share` permits for each client that holds permits or waits for them.
+    shares: RefCell<BTreeMap<K, Arc<Semaphore>>>,
+}
+
+/// Acquired permits. Dropping it releases them.
+#[derive(Debug)]
+pub(super) struct Permit {
+    _of_share: OwnedSemaphorePermit,
+    _of_total: OwnedSemaphorePermit,
+}
+
+impl<K: Ord> Permits<K> {
+    pub(super) fn new(total: usize, share: usize) -> Self {
+        Self { total: Arc::new(Semaphore::new(total)), share, shares: RefCell::new(BTreeMap::new()) }
+    }
+
+    /// Waits for `count` permits. `count` must not exceed a client's share.
+    pub(super) async fn acquire(&self, client: K, count: u32) -> Permit {
+        let of_share = self.share_of(client).acquire_many_owned(count).await;
+        let of_total = Arc::clone(&self.total).acquire_many_owned(count).await;
+        Permit {
+            _of_share: of_share.expect("the semaphore is never closed"),
+            _of_total: of_total.expect("the semaphore is never closed"),
+        }
+    }
+
+    fn share_of(&self, client: K) -> Arc<Semaphore> {
+        let mut shares = self.shares.borrow_mut();
+        shares.retain(|_, share| Arc::strong_count(share) > 1);
+        let unused = || Arc::new(Semaphore::new(self.share));
+        Arc::clone(shares.entry(client).or_insert_with(unused))
+    }
+}
+
+/// Awaits a response, and attaches `permit` to it.
+///
+/// With a permit, `respond` continues if the client disconnects. Its queries keep other nodes busy in any case, so
+/// disconnecting must not release the permit early.
+pub(super) async fn run(permit: Option<Rc<Permit>>, respond: impl Future<Output = Handled> + 'static) -> Handled {
+    if permit.is_none() {
+        return respond.await;
+    }
+    let task = tokio::task::spawn_local(async move {
+        let mut answered = contain_future(respond).await.unwrap_or_else(|panic| {
+            tracing::error!(%panic, "a request to the HTTP API has crashed");
+            Err(Response::error(500, "internal_server_error", "the request has crashed"))
+        });
+        let (Ok(answer) | Err(answer)) = &mut answered;
+        answer.permit = permit;
+        answered
+    });
+    task.await.map_err(|_| Response::unavailable("the node is stopping"))?
+}
+
+#[cfg(test)]
+mod tests {
+    use std::pin::pin;
+
+    use futures_util::FutureExt as _;
+    use tokio::sync::oneshot;
+    use tokio::task::LocalSet;
+
+    use super::*;
+
+    #[test]
+    fn a_client_that_has_used_its_share_delays_only_itself() {
+        let permits = Permits::new(3, 2);
+        let held = permits.acquire("greedy", 2).now_or_never().expect("its share");
+        let mut waiting = pin!(permits.acquire("greedy", 1));
+        assert!(waiting.as_mut().now_or_never().is_none());
+        let other = permits.acquire("other", 1).now_or_never().expect("one is left");
+        assert!(permits.acquire("third", 1).now_or_never().is_none());
+        drop((held, other));
+        assert!(waiting.now_or_never().is_some());
+        assert!(permits.acquire("third", 2).now_or_never().is_some());
+        assert_eq!(permits.shares.borrow().len(), 1);
+    }
+
+    #[tokio::test]
+    async fn a_disconnect_releases_the_permit_only_after_the_handler() {
+        let test = async {
+            let permits = Permits::new(1, 1);
+            let permit = Some(Rc::new(permits.acquire("user", 1).await));
+            let (finish_tx, finish_rx) = oneshot::channel::<()>();
+            let respond = async move {
+                finish_rx.await.expect("the test sends it");
+                Ok(Response::done())
+            };
+            assert!(run(permit, respond).now_or_never().is_none());
+            assert!(permits.acquire("user", 1).now_or_never().is_none());
+            finish_tx.send(()).expect("the handler still runs");
+            let permit = Some(Rc::new(permits.acquire("user", 1).await));
+            let answered = run(permit, async { Ok(Response::done()) }).await;
+            assert!(answered.expect("it does not fail").permit.is_some());
+        };
+        LocalSet::new().run_until(test).await;
+    }
+}

@@ -1,0 +1,105 @@
+//! The methods that carry a message, written straight into the output.
+
+use bytes::Bytes;
+use warren_model::output::{Output, SHARE_MIN, Sink as _};
+use warren_model::types::encoding::put_short_bytes;
+use warren_proto::buffer::Append;
+
+use super::content::{self, BASIC_CLASS};
+use super::frame::{self, Kind};
+use super::wire::Writer;
+
+const DELIVER: u16 = 60;
+const GET_OK: u16 = 71;
+const RETURN: u16 = 50;
+
+/// An upper bound for the size of a deliver, get-ok or return frame without its short strings: overhead, ids and
+/// fixed-size fields.
+const METHOD_ROOM: usize = frame::FRAME_OVERHEAD + 4 + 24;
+
+/// Appends `basic.deliver` with its content. `properties` are the encoded flags and values.
+#[expect(clippy::too_many_arguments, reason = "the fields of one method; a struct would only be taken apart again")]
+pub fn put_deliver(
+    out: &mut Output,
+    channel: u16,
+    consumer_tag: &[u8],
+    delivery_tag: u64,
+    redelivered: bool,
+    exchange: &[u8],
+    routing_key: &[u8],
+    properties: &[u8],
+    body: Bytes,
+    frame_max: u32,
+) {
+    reserve(out, consumer_tag.len() + exchange.len() + routing_key.len(), properties, &body);
+    put_basic(out, channel, DELIVER, |writer| {
+        put_short_bytes(writer.whole(), consumer_tag);
+        writer.whole().put_u64(delivery_tag);
+        writer.put_bit(redelivered);
+        put_short_bytes(writer.whole(), exchange);
+        put_short_bytes(writer.whole(), routing_key);
+    });
+    content::put_content(out, channel, properties, &body, frame_max);
+}
+
+/// Appends `basic.get-ok` with its content.
+#[expect(clippy::too_many_arguments, reason = "the fields of one method; a struct would only be taken apart again")]
+pub fn put_get_ok(
+    out: &mut Output,
+    channel: u16,
+    delivery_tag: u64,
+    redelivered: bool,
+    exchange: &[u8],
+    routing_key: &[u8],
+    message_count: u32,
+    properties: &[u8],
+    body: Bytes,
+    frame_max: u32,
+) {
+    reserve(out, exchange.len() + routing_key.len(), properties, &body);
+    put_basic(out, channel, GET_OK, |writer| {
+        writer.whole().put_u64(delivery_tag);
+        writer.put_bit(redelivered);
+        put_short_bytes(writer.whole(), exchange);
+        put_short_bytes(writer.whole(), routing_key);
+        writer.whole().put_u32(message_count);
+    });
+    content::put_content(out, channel, properties, &body, frame_max);
+}
+
+/// Appends `basic.return` with its content.
+#[expect(clippy::too_many_arguments, reason = "the fields of one method; a struct would only be taken apart again")]
+pub fn put_return(
+    out: &mut Output,
+    channel: u16,
+    reply_code: u16,
+    reply_text: &[u8],
+    exchange: &[u8],
+    routing_key: &[u8],
+    properties: &[u8],
+    body: Bytes,
+    frame_max: u32,
+) {
+    reserve(out, reply_text.len() + exchange.len() + routing_key.len(), properties, &body);
+    put_basic(out, channel, RETURN, |writer| {
+        writer.whole().put_u16(reply_code);
+        put_short_bytes(writer.whole(), reply_text);
+        put_short_bytes(writer.whole(), exchange);
+        put_short_bytes(writer.whole(), routing_key);
+    });
+    content::put_content(out, channel, properties, &body, frame_max);
+}
+
+/// Reserves space in the tail, so that appending a message allocates at most once.
+fn reserve(out: &mut Output, strings_len: usize, properties: &[u8], body: &Bytes) {
+    let copied = if body.len() < SHARE_MIN { body.len() } else { 0 };
+    out.buffer().reserve(METHOD_ROOM + strings_len + content::HEADER_ROOM + properties.len() + copied);
+}
+
+fn put_basic(out: &mut Output, channel: u16, method: u16, fill: impl FnOnce(&mut Writer<'_>)) {
+    frame::put_framed(out.buffer(), Kind::Method, channel, |out| {
+        out.put_u16(BASIC_CLASS);
+        out.put_u16(method);
+        fill(&mut Writer::new(out));
+    });
+}

@@ -1,0 +1,65 @@
+//! What all channels of a connection share: the client's session and its capabilities.
+
+use bytes::Bytes;
+use warren_codec::amqp091::{Method, Table, Value, put_method};
+use warren_model::output::Sink as _;
+use warren_session::session::publish::Message;
+use warren_session::session::{Confirm, Session};
+
+/// Protocol extensions that the client supports, from the client-properties in connection.start-ok.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Capabilities {
+    pub(crate) consumer_cancel_notify: bool,
+    pub(crate) authentication_failure_close: bool,
+    pub(crate) connection_blocked: bool,
+}
+
+impl Capabilities {
+    pub(crate) fn of(properties: &Table) -> Self {
+        let has = |name| {
+            let Some(Value::Table(capabilities)) = properties.get("capabilities") else {
+                return false;
+            };
+            matches!(capabilities.get(name), Some(Value::Bool(true)))
+        };
+        Self {
+            consumer_cancel_notify: has("consumer_cancel_notify"),
+            authentication_failure_close: has("authentication_failure_close"),
+            connection_blocked: has("connection.blocked"),
+        }
+    }
+}
+
+/// The state that all channels of a connection share.
+pub(crate) struct Client {
+    pub(crate) session: Session,
+    pub(crate) frame_max: u32,
+    pub(crate) capabilities: Capabilities,
+    /// Number of bytes in partly received messages, over all channels.
+    pub(crate) unfinished_bytes: usize,
+    /// The message that waits for the user's backend, and its channel. No frame is handled meanwhile.
+    pub(crate) undecided: Option<(u16, Box<Message<'static>>)>,
+    /// Buffer for the body parts of the current message, to save allocations.
+    pub(crate) parts: Vec<Bytes>,
+    /// A reusable buffer for the confirms that are about to be written.
+    pub(crate) confirms: Vec<Confirm>,
+}
+
+impl Client {
+    pub(crate) fn new(session: Session) -> Self {
+        Self {
+            frame_max: session.limits().frame_max,
+            session,
+            capabilities: Capabilities::default(),
+            unfinished_bytes: 0,
+            undecided: None,
+            parts: Vec::new(),
+            confirms: Vec::new(),
+        }
+    }
+
+    /// Sends a method to the client on this channel.
+    pub(crate) fn reply(&mut self, channel: u16, method: &Method) {
+        put_method(self.session.output_mut().buffer(), channel, method);
+    }
+}

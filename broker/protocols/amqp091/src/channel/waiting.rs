@@ -1,0 +1,73 @@
+//! What a channel waits for. Frames that arrive meanwhile are held until the answer has come.
+
+use warren_codec::amqp091::{Fault, Method, ShortStr};
+use warren_session::session::{Answer, Refusal, Request};
+
+use super::Channel;
+use super::client::Client;
+
+/// How to answer the client once a request is done.
+#[derive(Debug)]
+pub(crate) enum Reply {
+    /// Send no reply, because the client has set no-wait.
+    None,
+    /// Reply with this method.
+    Method(Method),
+    /// Build the reply method from the session's [`Answer`] to the request.
+    ByAnswer,
+    /// Forget the consumer with this tag, and reply with basic.cancel-ok unless the client has set no-wait.
+    Cancelled { consumer_tag: ShortStr, no_wait: bool },
+}
+
+impl Reply {
+    /// Builds the reply from the session's [`Answer`] to the request, or sends none if the client has set no-wait.
+    pub(super) fn unless(no_wait: bool) -> Self {
+        if no_wait { Self::None } else { Self::ByAnswer }
+    }
+
+    /// Replies with `method`, unless the client has set no-wait.
+    pub(super) fn with(method: Method, no_wait: bool) -> Self {
+        if no_wait { Self::None } else { Self::Method(method) }
+    }
+}
+
+pub(super) fn saturating_u32(count: u64) -> u32 {
+    u32::try_from(count).unwrap_or(u32::MAX)
+}
+
+impl Channel {
+    /// Makes a request to the session, and waits for its answer.
+    pub(super) fn ask(&mut self, client: &mut Client, request: Request<'_>, reply: Reply) {
+        client.session.request(self.id, request);
+        self.waiting = Some(reply);
+    }
+
+    /// Handles the result of the request that the channel waits for.
+    pub(super) fn on_answer(&mut self, client: &mut Client, result: Result<Answer, Refusal>) -> Result<(), Fault> {
+        let Some(reply) = self.waiting.take() else { return Ok(()) };
+        let by_answer = match result.map_err(|refusal| Fault::from(refusal).of(self.method))? {
+            Answer::Queue { name, ready, consumers, .. } => Some(Method::QueueDeclareOk {
+                queue: ShortStr::cut(self.last_queue.insert(name)),
+                message_count: saturating_u32(ready),
+                consumer_count: saturating_u32(consumers),
+            }),
+            Answer::Purged(messages) => Some(Method::QueuePurgeOk { message_count: saturating_u32(messages) }),
+            Answer::Deleted(messages) => Some(Method::QueueDeleteOk { message_count: saturating_u32(messages) }),
+            Answer::Empty => Some(Method::BasicGetEmpty {}),
+            Answer::Done => None,
+        };
+        let method = match reply {
+            Reply::None => None,
+            Reply::Method(method) => Some(method),
+            Reply::ByAnswer => by_answer,
+            Reply::Cancelled { consumer_tag, no_wait } => {
+                self.consumers.remove(&consumer_tag);
+                (!no_wait).then_some(Method::BasicCancelOk { consumer_tag })
+            }
+        };
+        if let Some(method) = method {
+            client.reply(self.id.number, &method);
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,71 @@
+//! What the broker says of itself in connection.start, and which limits it accepts in connection.tune-ok.
+
+use bytes::Bytes;
+use warren_codec::amqp091::frame::FRAME_MIN_SIZE;
+use warren_codec::amqp091::{Fault, Method, ReplyCode, Table, Value};
+use warren_machines::auth::Mechanism;
+use warren_session::session::{Limits, Session};
+
+/// connection.start.
+pub(super) fn start(session: &mut Session) -> Method {
+    let greeting = session.greeting();
+    let mechanisms: Vec<&str> = greeting.mechanisms.into_iter().map(Mechanism::name).collect();
+    let mut capabilities = Table::new();
+    for name in [
+        "publisher_confirms",
+        "exchange_exchange_bindings",
+        "basic.nack",
+        "consumer_cancel_notify",
+        "connection.blocked",
+        "consumer_priorities",
+        "authentication_failure_close",
+        "per_consumer_qos",
+        "direct_reply_to",
+    ] {
+        capabilities.insert(name, Value::Bool(true));
+    }
+    let mut server_properties = Table::new();
+    server_properties.insert("capabilities", Value::Table(capabilities));
+    for (key, text) in greeting.properties {
+        server_properties.insert(key, Value::LongStr(text.into()));
+    }
+    Method::ConnectionStart {
+        version_major: 0,
+        version_minor: 9,
+        server_properties,
+        mechanisms: mechanisms.join(" ").into(),
+        locales: Bytes::from_static(b"en_US"),
+    }
+}
+
+/// The negotiated channel and frame limits. A 0 (no limit) from the client has become the type's maximum.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct Tuned {
+    pub(super) channel_max: u16,
+    pub(super) frame_max: u32,
+}
+
+/// Checks that connection.tune-ok is within the limits that connection.tune has offered.
+pub(super) fn tune(limits: &Limits, channel_max: u16, frame_max: u32) -> Result<Tuned, Fault> {
+    negotiated("frame_max", frame_max, FRAME_MIN_SIZE, limits.frame_max)?;
+    negotiated("channel_max", u32::from(channel_max), 1, u32::from(limits.channel_max))?;
+    let channel_max = if channel_max == 0 { u16::MAX } else { channel_max };
+    let frame_max = if frame_max == 0 { u32::MAX } else { frame_max };
+    Ok(Tuned { channel_max, frame_max })
+}
+
+/// Checks one negotiated value. 0 means no limit, in `offered` as well.
+fn negotiated(name: &str, value: u32, lowest: u32, offered: u32) -> Result<(), Fault> {
+    let refused = |relation: &str, bound: &str, limit: u32| {
+        let detail = if value == 0 { "0 (no limit)".to_owned() } else { value.to_string() };
+        let text = format!("negotiated {name} = {detail} is {relation} than the {bound} allowed value ({limit})");
+        Err(Fault::new(ReplyCode::NotAllowed, text))
+    };
+    if value != 0 && value < lowest {
+        refused("lower", "minimum", lowest)
+    } else if offered != 0 && (value == 0 || value > offered) {
+        refused("higher", "maximum", offered)
+    } else {
+        Ok(())
+    }
+}

@@ -1,0 +1,787 @@
+//! A broker for tests: the real connection cores with the real state machines of metadata and queues, but without
+//! threads and sockets. Batches and events are only delivered when a test says so, and can be lost.
+//!
+//! `benches/cores.rs` and `tests/allocations.rs` include this file too, so it uses only what the crate exports.
+
+use std::cell::Cell;
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use bytes::{Bytes, BytesMut};
+use rand::SeedableRng as _;
+use rand::rngs::StdRng;
+use warren_cluster::machine::{Machine as _, Meta};
+use warren_codec::amqp091::content::Header;
+use warren_codec::amqp091::frame::{self, Kind};
+use warren_codec::amqp091::{Method, Properties, ShortStr, Table, put_content, put_method};
+use warren_directory::alarms::ActiveAlarms;
+use warren_directory::direct_reply::{Registry, Reply, Token};
+use warren_directory::directory::{Leader, NotSent, SessionEvent};
+use warren_machines::auth::{Algorithm, BackendKind, Denial, PasswordHash, Principal, Question, Remote, Rights};
+use warren_machines::metadata::{
+    self, AddUser, Bootstrap, Change, MetadataMachine, NodeIncarnation, Outcome, Request, SetPermissions, View,
+};
+use warren_machines::queue::client::ChannelId;
+use warren_machines::queue::machine::{self, QueueMachine};
+use warren_proto::queue::Resync;
+use warren_proto::record::{Command, Events, SessionId, system};
+use warren_replicas::queue;
+use warren_session::logins::Logins;
+use warren_session::session::catch_up::PublishCounts;
+use warren_session::session::counts::{ConnectionCounts, LimitUsage};
+use warren_session::session::{
+    BatchSender, Completion, Drive as _, Effect, Endpoints, Limits, Neighbours, Protocol as _, Session,
+};
+
+use crate::Connection;
+
+/// For how long the backend's grants are valid.
+pub(super) const TTL_MS: u64 = 1_000;
+
+thread_local! {
+    static WALL_MS: Cell<u64> = const { Cell::new(0) };
+}
+
+/// A queue's state machine and the log entries that still hold a message.
+struct Log {
+    machine: QueueMachine,
+    entries: BTreeMap<u64, Bytes>,
+}
+
+/// The events that a log entry causes, by session.
+struct Gathered {
+    group: u64,
+    per_session: BTreeMap<SessionId, Events>,
+}
+
+impl Gathered {
+    fn of(&mut self, session: SessionId) -> &mut Events {
+        let group = self.group;
+        self.per_session.entry(session).or_insert_with(|| Events { group, term: 1, ..Events::default() })
+    }
+}
+
+/// Messages in transit from sessions to queues.
+#[derive(Default)]
+pub(super) struct Wire {
+    pub(super) batches: Vec<(u64, Bytes)>,
+    resyncs: Vec<(u64, Resync)>,
+    /// Sending fails, as with a full peer link.
+    pub(super) is_full: bool,
+}
+
+impl BatchSender for Wire {
+    fn send(&mut self, group: u64, batch: Bytes) -> Result<(), NotSent> {
+        if self.is_full {
+            return Err(NotSent::Full);
+        }
+        self.batches.push((group, batch));
+        Ok(())
+    }
+
+    fn resync(&mut self, group: u64, request: Resync) {
+        self.resyncs.push((group, request));
+    }
+}
+
+/// What a client receives.
+#[derive(Clone, Debug, PartialEq)]
+pub(super) enum Received {
+    Method(u16, Method),
+    /// A method with content: its properties and body.
+    Content(u16, Method, Bytes, Bytes),
+    Header([u8; 8]),
+}
+
+pub(super) struct Client {
+    pub(super) core: Connection,
+    read: BytesMut,
+    assembling: Option<(u16, Method, Option<Header>, BytesMut)>,
+    expects_header: bool,
+    pub(super) received: Vec<Received>,
+    /// The client does not read its socket.
+    pub(super) is_not_reading: bool,
+    /// The client drops what it reads without decoding it, so that a benchmark measures only the broker.
+    pub(super) discards: bool,
+    /// What [`Broker::feed`] has sent and the connection has not handled yet.
+    input: BytesMut,
+}
+
+impl Client {
+    pub(super) fn methods(&mut self) -> Vec<Method> {
+        let received = std::mem::take(&mut self.received);
+        received
+            .into_iter()
+            .map(|received| match received {
+                Received::Method(_, method) | Received::Content(_, method, ..) => method,
+                Received::Header(_) => Method::ConnectionCloseOk {},
+            })
+            .collect()
+    }
+
+    fn receive(&mut self) {
+        while !self.is_not_reading {
+            let written = {
+                let mut slices = [std::io::IoSlice::new(&[]); 16];
+                let count = self.core.session().output().chunks(&mut slices);
+                if !self.discards {
+                    for slice in &slices[..count] {
+                        self.read.extend_from_slice(slice);
+                    }
+                }
+                slices[..count].iter().map(|slice| slice.len()).sum::<usize>()
+            };
+            if written == 0 {
+                break;
+            }
+            self.core.session_mut().on_written(written);
+        }
+        if self.expects_header && self.read.starts_with(b"AMQP") {
+            let header: [u8; 8] = self.read.split_to(8)[..].try_into().expect("eight bytes");
+            self.received.push(Received::Header(header));
+        }
+        while let Some(frame) = frame::decode(&mut self.read, u32::MAX).expect("the broker's frames are well formed") {
+            self.receive_frame(&frame);
+        }
+    }
+
+    fn receive_frame(&mut self, frame: &frame::Frame) {
+        match (frame.kind, self.assembling.take()) {
+            (Kind::Heartbeat, assembling) => self.assembling = assembling,
+            (Kind::Method, None) => {
+                let method = Method::decode(&frame.payload).expect("the broker's methods are well formed");
+                if method.has_content() {
+                    self.assembling = Some((frame.channel, method, None, BytesMut::new()));
+                } else {
+                    self.received.push(Received::Method(frame.channel, method));
+                }
+            }
+            (Kind::Header, Some((channel, method, None, body))) => {
+                let header = Header::decode(&frame.payload).expect("the broker's headers are well formed");
+                self.assemble(channel, method, header, body);
+            }
+            (Kind::Body, Some((channel, method, Some(header), mut body))) => {
+                body.extend_from_slice(&frame.payload);
+                self.assemble(channel, method, header, body);
+            }
+            (kind, assembling) => panic!("a {kind:?} frame after {assembling:?}"),
+        }
+    }
+
+    fn assemble(&mut self, channel: u16, method: Method, header: Header, body: BytesMut) {
+        if body.len() as u64 == header.body_size {
+            self.received.push(Received::Content(channel, method, header.properties, body.freeze()));
+        } else {
+            self.assembling = Some((channel, method, Some(header), body));
+        }
+    }
+}
+
+pub(super) struct Broker {
+    pub(super) view: View,
+    metadata: MetadataMachine,
+    index: u64,
+    queues: BTreeMap<u64, Log>,
+    pub(super) clients: Vec<Client>,
+    pub(super) wire: Wire,
+    pub(super) now_ms: u64,
+    pub(super) limits: Limits,
+    /// Metadata changes that connections propose are held back.
+    pub(super) holds_changes: bool,
+    held: Vec<(usize, ChannelId, Change)>,
+    /// Queues whose state machine has ended are not removed from the metadata.
+    pub(super) keeps_ended_queues: bool,
+    replies: Arc<Registry>,
+    publish_counts: Arc<PublishCounts>,
+    /// Direct replies in transit. [`Broker::deliver_replies`] delivers them.
+    pub(super) sent_replies: Vec<Reply>,
+    pub(super) counts: Arc<ConnectionCounts>,
+    /// The connection and channel counts that the other nodes report.
+    pub(super) other_nodes: LimitUsage,
+    /// Simulates a publish that is still unread in a socket, by client and queue. The broker handles it at the next
+    /// `Effect::CatchUp`.
+    pub(super) unread: Option<(usize, String)>,
+    /// Questions to other nodes whether a requester still exists.
+    pub(super) asked_replies: Vec<(usize, ChannelId, Token)>,
+    /// Whom the backends take any login or token for; `None`: they refuse.
+    pub(super) accepted: Option<Principal>,
+    /// What they say to any question; `None`: nothing until [`Broker::answer_with`].
+    pub(super) answer: Option<Result<(), Denial>>,
+    unanswered: Vec<(usize, Effect)>,
+    /// All that they have answered.
+    pub(super) questions: Vec<Question>,
+}
+
+pub(super) const PROCESS: NodeIncarnation = NodeIncarnation { node: 1, incarnation: 1 };
+
+impl Broker {
+    pub(super) fn new() -> Self {
+        let mut broker = Self {
+            view: View::new(),
+            metadata: MetadataMachine::new(),
+            index: 0,
+            queues: BTreeMap::new(),
+            clients: Vec::new(),
+            wire: Wire::default(),
+            now_ms: 1,
+            limits: Limits { wall_ms: || WALL_MS.get(), ..Limits::default() },
+            holds_changes: false,
+            held: Vec::new(),
+            keeps_ended_queues: false,
+            replies: Arc::default(),
+            sent_replies: Vec::new(),
+            counts: Arc::default(),
+            other_nodes: LimitUsage::default(),
+            asked_replies: Vec::new(),
+            accepted: None,
+            answer: Some(Ok(())),
+            unanswered: Vec::new(),
+            questions: Vec::new(),
+            unread: None,
+            publish_counts: Arc::default(),
+        };
+        WALL_MS.set(broker.now_ms);
+        let password = Some(PasswordHash::new(Algorithm::Sha256, [1; 16], b"guest"));
+        let user = AddUser { name: "guest".into(), password, tags: vec!["administrator".to_owned()] };
+        broker.change(Change::Bootstrap(Bootstrap {
+            cluster_id: "test".to_owned(),
+            token_key: "key".into(),
+            defaults: Default::default(),
+            vhost: "/".into(),
+            permissions: None,
+            user,
+        }));
+        broker.change(Change::NodeUp {
+            process: PROCESS,
+            name: "one".to_owned(),
+            address: "127.0.0.1:1".to_owned(),
+            zone: String::new(),
+            data_dir_id: 0,
+            version: warren_cluster::version::LATEST,
+            sessions_from: 0,
+        });
+        broker
+    }
+
+    pub(super) fn permit(&mut self, configure: &str, write: &str, read: &str) {
+        self.change(Change::SetPermissions(SetPermissions {
+            user: "guest".into(),
+            vhost: "/".into(),
+            configure: configure.to_owned(),
+            write: write.to_owned(),
+            read: read.to_owned(),
+        }));
+    }
+
+    /// Applies a metadata change and its effects.
+    pub(super) fn change(&mut self, change: Change) -> Outcome {
+        self.index += 1;
+        let meta = Meta { index: self.index, term: 1, time_ms: self.now_ms, version: 1 };
+        let request = Request { node: 1, incarnation: 1, id: self.index };
+        let mut effects = Vec::new();
+        self.metadata.apply(&meta, &change.encode(request), &mut effects);
+        self.view.publish(self.metadata.catalog().clone());
+        let mut outcome = Outcome::Done;
+        for effect in effects {
+            match effect {
+                metadata::Effect::Answer { outcome: answer, .. } => outcome = answer,
+                metadata::Effect::Bound { exchange, binding } => {
+                    let mut routes = (*exchange.routes()).clone();
+                    routes.bind(
+                        &binding.routing_key,
+                        &binding.arguments.unpack(),
+                        &binding.target,
+                        binding.rank(exchange.matching()),
+                    );
+                    exchange.publish_routes(Arc::new(routes));
+                }
+                metadata::Effect::Unbound { exchange, binding } => {
+                    let mut routes = (*exchange.routes()).clone();
+                    routes.unbind(
+                        &binding.routing_key,
+                        &binding.arguments.unpack(),
+                        &binding.target,
+                        binding.rank(exchange.matching()),
+                    );
+                    exchange.publish_routes(Arc::new(routes));
+                }
+                metadata::Effect::QueueDeclared(queue) => {
+                    let log = Log { machine: QueueMachine::new(queue::declared(&queue)), entries: BTreeMap::new() };
+                    self.queues.insert(queue.group, log);
+                }
+                metadata::Effect::QueueDeleted(queue) => {
+                    self.queues.remove(&queue.group);
+                    for client in &mut self.clients {
+                        client.core.begin(self.now_ms);
+                        client.core.act(|session| session.on_event(SessionEvent::QueueGone { group: queue.group }));
+                    }
+                }
+                _ => {}
+            }
+        }
+        outcome
+    }
+
+    /// A client that has connected and sent nothing yet.
+    pub(super) fn connect(&mut self) -> usize {
+        let at = self.clients.len();
+        let id = SessionId { node: PROCESS.node, incarnation: PROCESS.incarnation, id: at as u64 + 1 };
+        let address = |port| SocketAddr::from(([127, 0, 0, 1], port));
+        let endpoints = Endpoints { peer: address(40_000 + at as u16), local: address(5672), connected_at_ms: 0 };
+        let rng = StdRng::seed_from_u64(at as u64);
+        let neighbours = Neighbours {
+            counts: Arc::clone(&self.counts),
+            replies: Arc::clone(&self.replies),
+            publish_counts: Arc::clone(&self.publish_counts),
+        };
+        let (limits, view) = (Arc::new(self.limits.clone()), self.view.clone());
+        let core = Connection::new(Session::new(limits, &neighbours, id, endpoints, view, rng, self.now_ms));
+        self.clients.push(Client {
+            core,
+            read: BytesMut::new(),
+            assembling: None,
+            expects_header: false,
+            received: Vec::new(),
+            is_not_reading: false,
+            discards: false,
+            input: BytesMut::new(),
+        });
+        at
+    }
+
+    /// A client after connection.open-ok.
+    pub(super) fn client(&mut self) -> usize {
+        self.client_with(0)
+    }
+
+    /// A client after connection.open-ok with this heartbeat interval in seconds.
+    pub(super) fn client_with(&mut self, heartbeat: u16) -> usize {
+        let at = self.connect();
+        self.bytes(at, &frame::PROTOCOL_HEADER);
+        self.send(at, 0, &start_ok("PLAIN", b"\0guest\0guest"));
+        self.send(at, 0, &Method::ConnectionTuneOk { channel_max: 2047, frame_max: 131_072, heartbeat });
+        self.send(at, 0, &Method::ConnectionOpen { virtual_host: "/".into() });
+        assert_eq!(self.clients[at].methods().last(), Some(&Method::ConnectionOpenOk {}));
+        at
+    }
+
+    /// A client with one open channel, number 1.
+    pub(super) fn channel(&mut self) -> usize {
+        let at = self.client();
+        assert_eq!(self.call(at, 1, &Method::ChannelOpen {}), [Method::ChannelOpenOk {}]);
+        at
+    }
+
+    pub(super) fn bytes(&mut self, at: usize, bytes: &[u8]) {
+        let mut input = BytesMut::from(bytes);
+        let client = &mut self.clients[at];
+        client.expects_header = bytes.len() == 8 && bytes != frame::PROTOCOL_HEADER;
+        client.core.begin(self.now_ms);
+        client.core.receive(&mut input, bytes.len());
+        assert!(input.is_empty(), "whole frames are consumed");
+        self.run();
+    }
+
+    /// Like [`Broker::bytes`], but for arbitrary input: passes unconsumed bytes again while the connection makes
+    /// progress.
+    pub(super) fn feed(&mut self, at: usize, bytes: &[u8]) {
+        let mut input = std::mem::take(&mut self.clients[at].input);
+        input.extend_from_slice(bytes);
+        let mut read = bytes.len();
+        loop {
+            let before = input.len();
+            let core = &mut self.clients[at].core;
+            core.begin(self.now_ms);
+            core.receive(&mut input, read);
+            read = 0;
+            self.run();
+            if input.is_empty() || input.len() == before {
+                break;
+            }
+        }
+        self.clients[at].input = input;
+    }
+
+    pub(super) fn send(&mut self, at: usize, channel: u16, method: &Method) {
+        let mut bytes = BytesMut::new();
+        put_method(&mut bytes, channel, method);
+        self.bytes(at, &bytes);
+    }
+
+    /// Sends a method and returns the methods that the client receives until the broker is idle.
+    pub(super) fn call(&mut self, at: usize, channel: u16, method: &Method) -> Vec<Method> {
+        self.clients[at].received.clear();
+        self.send(at, channel, method);
+        self.clients[at].methods()
+    }
+
+    pub(super) fn publish(&mut self, at: usize, channel: u16, exchange: &str, key: &str, body: &[u8]) {
+        let mut bytes = BytesMut::new();
+        put_publish(&mut bytes, channel, exchange, key, false, &Properties::default(), body);
+        self.bytes(at, &bytes);
+    }
+
+    /// Advances the time for every client.
+    pub(super) fn tick(&mut self, ms: u64) {
+        self.now_ms += ms;
+        WALL_MS.set(self.now_ms);
+        for client in &mut self.clients {
+            client.core.begin(self.now_ms);
+            client.core.act(Session::on_tick);
+        }
+        self.run();
+    }
+
+    /// Changes the leader of every queue: messages in transit are lost, and every session is notified.
+    pub(super) fn change_leaders(&mut self) {
+        self.wire.batches.clear();
+        for client in &mut self.clients {
+            client.core.begin(self.now_ms);
+            for group in self.queues.keys() {
+                client
+                    .core
+                    .act(|session| session.on_event(SessionEvent::Leader { group: *group, leader: Leader::Unknown }));
+            }
+        }
+    }
+
+    /// Drops the batches in transit to queues.
+    pub(super) fn lose_batches(&mut self) {
+        self.wire.batches.clear();
+    }
+
+    /// Ends every client's turn, performs effects and delivers batches until the broker is idle.
+    pub(super) fn run(&mut self) {
+        while self.turn() {
+            if !self.deliver(|_| true) {
+                break;
+            }
+        }
+    }
+
+    /// Ends every client's turn. Returns whether anything is in transit.
+    pub(super) fn turn(&mut self) -> bool {
+        let mut again = true;
+        while std::mem::take(&mut again) {
+            for at in 0..self.clients.len() {
+                let client = &mut self.clients[at];
+                client.core.begin(self.now_ms);
+                client.core.end_turn(&mut self.wire);
+                client.receive();
+                client.core.flush(&mut self.wire);
+                client.core.session_mut().decide_reading();
+                for effect in self.clients[at].core.session_mut().take_effects() {
+                    again = true;
+                    self.perform(at, effect);
+                }
+            }
+        }
+        !self.wire.batches.is_empty() || !self.wire.resyncs.is_empty()
+    }
+
+    fn perform(&mut self, at: usize, effect: Effect) {
+        match effect {
+            Effect::Submit(channel, change) if self.holds_changes => self.held.push((at, channel, *change)),
+            Effect::Submit(channel, change) => self.submit(at, channel, *change),
+            Effect::PutInForce(_) => unreachable!("all routes of a default view are in force"),
+            Effect::EndSession(groups) => {
+                let session = self.clients[at].core.session().id();
+                for group in groups {
+                    self.wire.batches.push((group, system(&Command::SessionDown(session))));
+                }
+            }
+            Effect::CountConnections(channel) => {
+                self.complete(at, Completion::CountConnections(channel, self.other_nodes))
+            }
+            Effect::LogIn(_) => self.complete(at, Completion::LogIn(self.login())),
+            Effect::Renew(..) => self.complete(at, Completion::Renew(self.login())),
+            Effect::Ask(asking) => match self.answer.clone() {
+                Some(answer) => {
+                    self.questions.push(asking.question.clone());
+                    self.complete(at, Completion::Ask(asking, answer, TTL_MS));
+                }
+                None => self.unanswered.push((at, Effect::Ask(asking))),
+            },
+            Effect::CatchUp(channel) => {
+                if let Some((other, queue)) = self.unread.take() {
+                    self.publish(other, 1, "", &queue, b"unread");
+                }
+                self.complete(at, Completion::CatchUp(channel));
+            }
+            Effect::Reply(reply) => self.sent_replies.push(*reply),
+            Effect::AskReply(channel, token) => self.asked_replies.push((at, channel, token)),
+            Effect::EndExclusive => {
+                let session = self.clients[at].core.session().id();
+                self.change(Change::SessionEnded { session });
+                self.complete(at, Completion::EndExclusive);
+            }
+        }
+    }
+
+    fn complete(&mut self, at: usize, completion: Completion) {
+        let core = &mut self.clients[at].core;
+        core.begin(self.now_ms);
+        core.act(|session| session.complete(completion));
+    }
+
+    fn login(&self) -> Result<Arc<Principal>, String> {
+        self.accepted.clone().map(Arc::new).ok_or_else(|| "refused".into())
+    }
+
+    /// Takes the user table out of the chain of backends.
+    pub(super) fn accept(&mut self, principal: Principal) {
+        self.limits.logins = Arc::new(Logins { chain: vec![principal.authn.into()], ..Logins::default() });
+        self.accepted = Some(principal);
+    }
+
+    /// Answers the open questions and all later ones. The input that has waited is handled.
+    pub(super) fn answer_with(&mut self, answer: Result<(), Denial>) {
+        self.answer = Some(answer);
+        for (at, effect) in std::mem::take(&mut self.unanswered) {
+            self.perform(at, effect);
+            self.run();
+            self.feed(at, &[]);
+        }
+    }
+
+    fn submit(&mut self, at: usize, channel: ChannelId, change: Change) {
+        let outcome = self.change(change);
+        self.complete(at, Completion::Submit(channel, Some(outcome)));
+    }
+
+    /// Applies the metadata changes that were held back.
+    pub(super) fn apply_held_changes(&mut self) {
+        self.holds_changes = false;
+        for (at, channel, change) in std::mem::take(&mut self.held) {
+            self.submit(at, channel, change);
+        }
+        self.run();
+    }
+
+    /// Sets the cluster's alarms and notifies every connection.
+    pub(super) fn set_alarms(&mut self, active: ActiveAlarms) {
+        for client in &mut self.clients {
+            client.core.begin(self.now_ms);
+            client.core.act(|session| session.set_alarms(active));
+        }
+        self.run();
+    }
+
+    /// Delivers the direct replies in transit to their requesters, if these still exist.
+    pub(super) fn deliver_replies(&mut self) {
+        for reply in std::mem::take(&mut self.sent_replies) {
+            if let Some(accepted) = self.replies.accept(reply) {
+                let core = &mut self.clients[accepted.reply.token.session.id as usize - 1].core;
+                core.begin(self.now_ms);
+                core.act(|session| session.on_event(SessionEvent::Reply(Box::new(accepted))));
+            }
+        }
+        self.run();
+    }
+
+    /// Answers every question to another node whether a requester exists.
+    pub(super) fn answer_replies(&mut self, exists: bool) {
+        for (at, channel, token) in std::mem::take(&mut self.asked_replies) {
+            let core = &mut self.clients[at].core;
+            core.begin(self.now_ms);
+            let queue = token.name();
+            core.act(|session| session.on_event(SessionEvent::ReplyQueueStatus { channel, queue, exists }));
+        }
+        self.run();
+    }
+
+    /// Closes a client's socket.
+    pub(super) fn lose(&mut self, at: usize) {
+        self.clients[at].core.begin(self.now_ms);
+        self.clients[at].core.act(Session::on_lost);
+        self.run();
+    }
+
+    /// Delivers everything in transit to the queues. Each resulting event reaches its session only if `keeps` returns
+    /// true for it. Returns whether any event was delivered.
+    pub(super) fn deliver(&mut self, mut keeps: impl FnMut(&Events) -> bool) -> bool {
+        let mut moved = false;
+        for (group, batch) in std::mem::take(&mut self.wire.batches) {
+            let Some(log) = self.queues.get_mut(&group) else {
+                continue;
+            };
+            self.index += 1;
+            let meta = Meta { index: self.index, term: 1, time_ms: self.now_ms, version: 1 };
+            log.entries.insert(self.index, batch.clone());
+            let mut effects = Vec::new();
+            match warren_proto::record::peek_read(&batch) {
+                Some((session, read)) => {
+                    effects.push(machine::Effect::answer(session, &read, log.machine.read(session, &read, self.now_ms)))
+                }
+                None => log.machine.apply(&meta, &batch, &mut effects),
+            }
+            moved |= self.effects(group, effects, &mut keeps);
+        }
+        for (group, request) in std::mem::take(&mut self.wire.resyncs) {
+            let Some(log) = self.queues.get_mut(&group) else {
+                continue;
+            };
+            let mut effects = Vec::new();
+            log.machine.resync(&request, &mut effects);
+            moved |= self.effects(group, effects, &mut keeps);
+        }
+        moved
+    }
+
+    fn effects(&mut self, group: u64, effects: Vec<machine::Effect>, keeps: &mut impl FnMut(&Events) -> bool) -> bool {
+        use machine::Effect;
+        let mut gathered = Gathered { group, per_session: BTreeMap::new() };
+        let mut is_gone = false;
+        let Some(log) = self.queues.get_mut(&group) else {
+            return false;
+        };
+        for effect in effects {
+            is_gone |= effect == Effect::QueueEnded;
+            let payload = effect.log_ref().map_or_else(Bytes::new, |at| {
+                log.entries[&at.index].slice(at.offset as usize..(at.offset + at.len) as usize)
+            });
+            if let Some(session) = effect.session() {
+                effect.add_to(gathered.of(session), payload);
+            }
+        }
+        let mut freed = Vec::new();
+        log.machine.take_freed(&mut freed);
+        for index in freed {
+            log.entries.remove(&index);
+        }
+        let mut moved = false;
+        for (session, events) in gathered.per_session {
+            let Some(client) = self.clients.get_mut(session.id as usize - 1) else {
+                continue;
+            };
+            if keeps(&events) {
+                client.core.begin(self.now_ms);
+                client.core.act(|session| session.on_event(SessionEvent::Events(events)));
+                moved = true;
+            }
+        }
+        if is_gone && !self.keeps_ended_queues {
+            self.change(Change::DeleteQueue { group });
+            moved = true;
+        }
+        moved
+    }
+
+    pub(super) fn machine(&self, queue: &str) -> &QueueMachine {
+        let queue = self.view.queue("/", queue).expect("the queue is declared");
+        &self.queues[&queue.group].machine
+    }
+
+    /// Every queue's group and statistics.
+    pub(super) fn all_stats(&self) -> impl Iterator<Item = (u64, machine::Stats)> {
+        self.queues.iter().map(|(group, log)| (*group, log.machine.stats()))
+    }
+
+    pub(super) fn stats(&self, queue: &str) -> machine::Stats {
+        self.machine(queue).stats()
+    }
+}
+
+/// Somebody with the local user's name, whose backend has to be asked for everything.
+pub(super) fn remote() -> Principal {
+    let (backend, subject) = (BackendKind::Http, String::new());
+    let remote = Remote { backend, subject, password: None, allows_resources: false, allows_topics: false };
+    Principal { authn: backend, rights: Rights::Remote(remote), ..Principal::local("guest".into()) }
+}
+
+pub(super) fn start_ok(mechanism: &str, response: &[u8]) -> Method {
+    let mut capabilities = Table::new();
+    for name in ["authentication_failure_close", "connection.blocked", "consumer_cancel_notify"] {
+        capabilities.insert(name, warren_codec::amqp091::Value::Bool(true));
+    }
+    let mut client_properties = Table::new();
+    client_properties.insert("capabilities", warren_codec::amqp091::Value::Table(capabilities));
+    Method::ConnectionStartOk {
+        client_properties,
+        mechanism: short(mechanism),
+        response: Bytes::copy_from_slice(response),
+        locale: "en_US".into(),
+    }
+}
+
+pub(super) fn short(text: &str) -> ShortStr {
+    ShortStr::new(text).expect("a short text")
+}
+
+pub(super) fn put_publish(
+    out: &mut BytesMut,
+    channel: u16,
+    exchange: &str,
+    key: &str,
+    mandatory: bool,
+    properties: &Properties,
+    body: &[u8],
+) {
+    let method =
+        Method::BasicPublish { exchange: short(exchange), routing_key: short(key), mandatory, immediate: false };
+    put_method(out, channel, &method);
+    put_content(out, channel, &properties.to_bytes(), &Bytes::copy_from_slice(body), 131_072);
+}
+
+/// The frames of `count` persistent messages for a queue, on channel 1.
+pub(super) fn publishes(count: usize, queue: &str, body_len: usize) -> Vec<u8> {
+    let properties = Properties { delivery_mode: Some(2), ..Properties::default() };
+    let mut one = BytesMut::new();
+    put_publish(&mut one, 1, "", queue, false, &properties, &vec![b'm'; body_len]);
+    one.repeat(count)
+}
+
+pub(super) fn declare(queue: &str) -> Method {
+    Method::QueueDeclare {
+        queue: short(queue),
+        passive: false,
+        durable: true,
+        exclusive: false,
+        auto_delete: false,
+        no_wait: false,
+        arguments: Table::new(),
+    }
+}
+
+pub(super) fn bind_to_fanout(queue: &str) -> Method {
+    Method::QueueBind {
+        queue: short(queue),
+        exchange: short("amq.fanout"),
+        routing_key: short(""),
+        no_wait: false,
+        arguments: Table::new(),
+    }
+}
+
+pub(super) fn declare_exclusive(queue: &str) -> Method {
+    Method::QueueDeclare {
+        queue: short(queue),
+        passive: false,
+        durable: false,
+        exclusive: true,
+        auto_delete: false,
+        no_wait: false,
+        arguments: Table::new(),
+    }
+}
+
+pub(super) fn consume(queue: &str, tag: &str, no_ack: bool) -> Method {
+    Method::BasicConsume {
+        queue: short(queue),
+        consumer_tag: short(tag),
+        no_local: false,
+        no_ack,
+        exclusive: false,
+        no_wait: false,
+        arguments: Table::new(),
+    }
+}
+
+pub(super) fn get(queue: &str, no_ack: bool) -> Method {
+    Method::BasicGet { queue: short(queue), no_ack }
+}
+
+pub(super) fn ack(delivery_tag: u64) -> Method {
+    Method::BasicAck { delivery_tag, multiple: false }
+}

@@ -1,0 +1,339 @@
+//! An AMQP 1.0 session: its windows and its links. It is called a channel here, because a `Session` is a whole client.
+//!
+//! A channel makes one request to the session at a time, and holds its further frames until the answer has come. The
+//! broker uses the client's channel numbers and handles as its own.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use bytes::{Bytes, BytesMut};
+use warren_directory::statistics::ClientGauges;
+use warren_machines::queue::client::ChannelId;
+use warren_model::output::Sink as _;
+use warren_proto::record::Outcome;
+use warren_session::session::describe::{ChannelInfo, LinkInfo, SessionInfo};
+use warren_session::session::{Answer, Buffered, Event, Parcel, Reason, Refusal, Request, Session};
+
+use self::attach::{Link, Role};
+use self::incoming::{Delivery, Unconfirmed};
+use self::outgoing::{Transfers, Unsent};
+use self::window::Windows;
+use crate::codec::fault::{ILLEGAL_STATE, RESOURCE_DELETED, UNATTACHED_HANDLE};
+use crate::codec::performative::{Begin, Composite, End, Flow};
+use crate::codec::{Fault, Performative, frame};
+use crate::management;
+
+mod address_v1;
+mod attach;
+mod incoming;
+mod outgoing;
+mod source;
+mod window;
+
+/// The cost of attaching a link or of a request to the management node, in steps of a turn's work.
+const REQUEST_STEPS: usize = 100;
+/// Encoding or comparing this many bytes counts as one such step.
+const BYTES_PER_STEP: usize = 16;
+
+/// The state that all channels of a connection share.
+pub(crate) struct Client {
+    pub(crate) session: Session,
+    /// Maximum size of the frames that the client gets.
+    pub(crate) frame_max: u32,
+    pub(crate) buffered: Buffered,
+    /// The bytes that the client has transferred since an alarm has closed its windows.
+    bytes_despite_alarm: usize,
+    /// A reusable buffer for the first sections of a delivery.
+    head: BytesMut,
+}
+
+impl Client {
+    pub(crate) fn new(session: Session) -> Self {
+        Self {
+            frame_max: session.limits().frame_max,
+            session,
+            buffered: Buffered::default(),
+            bytes_despite_alarm: 0,
+            head: BytesMut::new(),
+        }
+    }
+
+    pub(crate) fn send<'a>(&mut self, channel: u16, performative: &impl Composite<'a>) {
+        frame::put(self.session.output_mut().buffer(), channel, performative);
+    }
+}
+
+/// A fault, and what it ends.
+enum Failure {
+    Link(Fault),
+    Channel(Fault),
+    /// Nothing: the step is repeated when the user's backend has answered.
+    Undecided,
+}
+
+impl Failure {
+    fn link<T>(condition: &'static str, text: impl AsRef<str>) -> Result<T, Self> {
+        Err(Self::Link(Fault::new(condition, text)))
+    }
+}
+
+/// RabbitMQ's clients expect a missing permission to end the AMQP 1.0 session.
+impl From<Refusal> for Failure {
+    fn from(refusal: Refusal) -> Self {
+        match refusal.reason {
+            Reason::AccessRefused => Self::Channel(refusal.into()),
+            Reason::Undecided => Self::Undecided,
+            _ => Self::Link(refusal.into()),
+        }
+    }
+}
+
+/// The frame that is answered once the channel's request is done.
+enum Waiting {
+    Begin,
+    /// The frame's body.
+    Attach(Bytes),
+    Detach {
+        handle: u32,
+        closed: bool,
+    },
+    /// A request to the management node, and the handle of the link for its answer.
+    Management(management::Call, u32),
+    /// None: the client must read its answers before it gets more.
+    Reader,
+    /// The step that waits for the user's backend, with the attach frame's body or with the message.
+    Undecided(Step, Bytes),
+}
+
+enum Step {
+    Attach,
+    /// These two have the link's handle.
+    Publish(u32, Delivery),
+    Request(u32),
+}
+
+pub(crate) struct Channel {
+    pub(crate) id: ChannelId,
+    windows: Windows,
+    handle_max: u32,
+    links: BTreeMap<u32, Box<Link>>,
+    /// The handles of consumers' links, by consumer id.
+    consumers: BTreeMap<u32, u32>,
+    unconfirmed: Unconfirmed,
+    transfers: Transfers,
+    waiting: Option<Waiting>,
+    /// The bodies of the frames that came while the channel was waiting.
+    held: VecDeque<Bytes>,
+}
+
+impl Channel {
+    pub(crate) fn begin(client: &mut Client, number: u16, begin: &Begin) -> Result<Self, Fault> {
+        Ok(Self {
+            id: client.session.open_channel(number, true)?,
+            windows: Windows::new(number, begin, client.session.is_alarmed()),
+            handle_max: begin.handle_max.unwrap_or(u32::MAX).min(client.session.limits().links_max - 1),
+            links: BTreeMap::new(),
+            consumers: BTreeMap::new(),
+            unconfirmed: Unconfirmed::default(),
+            transfers: Transfers::default(),
+            waiting: Some(Waiting::Begin),
+            held: VecDeque::new(),
+        })
+    }
+
+    pub(crate) fn must_hold(&self) -> bool {
+        self.waiting.is_some() || !self.held.is_empty()
+    }
+
+    pub(crate) fn awaits_reader(&self) -> bool {
+        matches!(self.waiting, Some(Waiting::Reader))
+    }
+
+    pub(crate) fn can_resume(&self) -> bool {
+        self.waiting.is_none() && !self.held.is_empty()
+    }
+
+    /// Keeps a copy of a frame's body. A slice would keep the whole read buffer.
+    pub(crate) fn hold(&mut self, client: &mut Client, body: &[u8]) {
+        client.buffered.held += size_of::<Bytes>() + body.len();
+        self.held.push_back(Bytes::copy_from_slice(body));
+    }
+
+    pub(crate) fn take_held(&mut self, client: &mut Client) -> Option<Bytes> {
+        let body = self.held.pop_front()?;
+        client.buffered.held -= size_of::<Bytes>() + body.len();
+        if self.held.is_empty() {
+            self.held = VecDeque::new();
+        }
+        Some(body)
+    }
+
+    /// For a channel that has just begun: takes the frames that its predecessor holds.
+    pub(crate) fn take_over_held(&mut self, ended: &mut Self) {
+        self.held = std::mem::take(&mut ended.held);
+    }
+
+    /// Handles a frame, whose `body` is `performative` and then `payload`. An error ends the channel.
+    pub(crate) fn on_frame(
+        &mut self,
+        client: &mut Client,
+        performative: &Performative<'_>,
+        body: &Bytes,
+        payload: &[u8],
+    ) -> Result<(), Fault> {
+        client.session.add_work(1);
+        match performative {
+            Performative::Transfer(transfer) => self.on_transfer(client, transfer, body.slice_ref(payload)),
+            Performative::Disposition(disposition) => self.on_disposition(client, disposition),
+            Performative::Flow(flow) => self.on_flow(client, flow),
+            Performative::Attach(attach) => self.on_attach(client, attach, body),
+            Performative::Detach(detach) => self.on_detach(client, detach),
+            _ => Err(Fault::new(ILLEGAL_STATE, "unexpected frame in a session")),
+        }
+    }
+
+    /// Handles an event for this channel. An error ends the channel.
+    pub(crate) fn on_event(&mut self, client: &mut Client, event: Event) -> Result<(), Fault> {
+        match event {
+            Event::Deliver(_, Parcel::Delivery(delivery)) => {
+                if let Some(&handle) = self.consumers.get(&delivery.consumer) {
+                    self.send(client, handle, Unsent::Delivery(delivery))?;
+                }
+            }
+            Event::Answered(_, result) => {
+                if let Some(waiting) = self.waiting.take() {
+                    self.on_answer(client, waiting, result)?;
+                }
+            }
+            Event::Granted(_, consumer, ready) => self.update(client, consumer, |link| link.on_granted(ready)),
+            Event::Active(_, consumer, is_active) => self.update(client, consumer, |link| link.on_active(is_active)),
+            Event::TimedOut(_, tags) => self.on_timed_out(client, tags),
+            Event::Deliver(_, Parcel::Reply(reply)) => self.on_reply(client, reply)?,
+            Event::ConsumerEnded(_, consumer, _, timeout) => {
+                if let Some(&handle) = self.consumers.get(&consumer) {
+                    self.detach(client, handle, &timeout.map_or_else(queue_deleted, Fault::from));
+                }
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+
+    fn on_answer(
+        &mut self,
+        client: &mut Client,
+        waiting: Waiting,
+        result: Result<Answer, Refusal>,
+    ) -> Result<(), Fault> {
+        match waiting {
+            Waiting::Begin => {
+                self.windows.send_begin(client, self.handle_max);
+                result?;
+            }
+            Waiting::Attach(body) => self.resume_attach(client, &body, result)?,
+            Waiting::Detach { handle, closed } => self.answer_detach(client, handle, closed),
+            Waiting::Management(request, handle) => {
+                let answer = request.answer(&mut client.session, result)?;
+                client.session.add_work(answer.len() / BYTES_PER_STEP);
+                self.send(client, handle, Unsent::Answer(answer))?;
+                self.waiting = (client.session.requests_max() == 0).then_some(Waiting::Reader);
+            }
+            Waiting::Reader | Waiting::Undecided(..) => {}
+        }
+        Ok(())
+    }
+
+    /// Repeats the step that has waited for the user's backend, if there is one. An error ends the channel.
+    pub(crate) fn on_decided(&mut self, client: &mut Client) -> Result<(), Fault> {
+        match self.waiting.take_if(|waiting| matches!(waiting, Waiting::Undecided(..))) {
+            Some(Waiting::Undecided(Step::Attach, body)) => self.resume_attach(client, &body, Ok(Answer::Done)),
+            Some(Waiting::Undecided(Step::Publish(handle, delivery), message)) => {
+                self.receive(client, handle, |_, _| Ok(Some((delivery, message))))
+            }
+            Some(Waiting::Undecided(Step::Request(handle), message)) => self.on_request(client, handle, &message),
+            _ => Ok(()),
+        }
+    }
+
+    pub(crate) fn undecided_bytes(&self) -> usize {
+        if let Some(Waiting::Undecided(_, bytes)) = &self.waiting { bytes.len() } else { 0 }
+    }
+
+    fn on_flow(&mut self, client: &mut Client, flow: &Flow<'_>) -> Result<(), Fault> {
+        self.windows.on_flow(flow)?;
+        match flow.handle {
+            None if flow.echo => self.windows.send_flow(client, Flow::default()),
+            None => {}
+            Some(handle) => match &mut self.links.get_mut(&handle).ok_or_else(|| unattached(handle))?.role {
+                Role::Incoming(link) => link.on_flow(client, &mut self.windows, flow),
+                Role::Outgoing(link) => link.on_flow(client, &self.windows, flow),
+                Role::Detached => {}
+            },
+        }
+        self.send_unsent(client)
+    }
+
+    /// Tells the client the outcomes of its transfers, new credit, and an alarm that has begun or ended.
+    pub(crate) fn end_turn(&mut self, client: &mut Client) {
+        if self.awaits_reader() && client.session.requests_max() > 0 {
+            self.waiting = None;
+        }
+        if !matches!(self.waiting, Some(Waiting::Begin)) {
+            self.send_outcomes(client);
+            self.renew_credits(client);
+            self.windows.update(client);
+        }
+    }
+
+    /// Sends end. Unsettled deliveries return to their queues and count as failed.
+    pub(crate) fn end(&mut self, client: &mut Client, fault: Option<&Fault>) {
+        tracing::debug!(peer = %client.session.endpoints().peer, channel = self.id.number, ?fault, "session ended");
+        self.send_outcomes(client);
+        client.session.close_channel(self.id, Outcome::Reject);
+        for queue in self.links.values().filter_map(|link| link.temporary.as_ref()) {
+            client.session.request(self.id, Request::DeleteTemporary(queue));
+        }
+        client.session.drop_channel(self.id);
+        let error = fault.map(Fault::error);
+        client.send(self.id.number, &End { error });
+    }
+
+    /// Takes what the channel holds off the connection's accounts.
+    pub(crate) fn forget(mut self, client: &mut Client) {
+        while self.take_held(client).is_some() {}
+        self.transfers.discard(&mut client.session, |_| true);
+        for link in self.links.into_values() {
+            link.forget(client);
+        }
+    }
+
+    pub(crate) fn gauges(&self) -> ClientGauges {
+        ClientGauges { consumers: self.consumers.len() as u64, ..ClientGauges::default() }
+    }
+
+    pub(crate) fn describe(&self, client: &Client) -> ChannelInfo {
+        let mut info = SessionInfo { handle_max: self.handle_max, ..self.windows.describe() };
+        for link in self.links.values() {
+            let (links, own) = match &link.role {
+                Role::Incoming(incoming) => (&mut info.incoming_links, incoming.describe(client)),
+                Role::Outgoing(outgoing) => (&mut info.outgoing_links, outgoing.describe()),
+                Role::Detached => continue,
+            };
+            let (name, address) = (link.name.clone(), link.address.clone());
+            links.push(LinkInfo { name, address, ..own });
+        }
+        ChannelInfo {
+            number: self.id.number,
+            gauges: self.gauges(),
+            amqp10: Some(Box::new(info)),
+            ..ChannelInfo::default()
+        }
+    }
+}
+
+fn unattached(handle: u32) -> Fault {
+    Fault::new(UNATTACHED_HANDLE, format!("no link has the handle {handle}"))
+}
+
+fn queue_deleted() -> Fault {
+    Fault::new(RESOURCE_DELETED, "the link's queue was deleted")
+}

@@ -1,0 +1,88 @@
+//! Frames (section 2.3): `size:u32 data_offset:u8 type:u8 channel:u16 extension body`.
+
+use bytes::{Buf as _, Bytes, BytesMut};
+use warren_model::amqp10::Writer;
+use warren_model::output::Sink;
+use warren_proto::buffer::Append as _;
+
+use super::fault::{FRAMING_ERROR, Fault};
+use super::performative::{Composite, Performative, Transfer};
+
+/// The first bytes of a connection, and those after the login.
+pub const SASL_HEADER: &[u8; 8] = b"AMQP\x03\x01\x00\x00";
+pub const AMQP_HEADER: &[u8; 8] = b"AMQP\x00\x01\x00\x00";
+/// The types of frames.
+pub const AMQP: u8 = 0;
+pub const SASL: u8 = 1;
+/// A frame without a body.
+pub const HEARTBEAT: &[u8; HEAD_LEN] = &[0, 0, 0, 8, 2, AMQP, 0, 0];
+/// The lowest limit for the size of frames that a peer may set.
+pub const SIZE_MIN: u32 = 512;
+/// What [`put_transfer`] writes before the payload is no longer than this, for a tag of up to 8 bytes and no state.
+pub const TRANSFER_OVERHEAD: usize = 56;
+const HEAD_LEN: usize = 8;
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Frame {
+    /// [`AMQP`] or [`SASL`], unless the peer is wrong.
+    pub kind: u8,
+    pub channel: u16,
+    /// A slice of the read buffer; empty in a heartbeat.
+    pub body: Bytes,
+}
+
+/// Takes one frame of at most `size_max` bytes off the front of `buffer`; `None` if it is incomplete.
+#[inline]
+pub fn decode(buffer: &mut BytesMut, size_max: u32) -> Result<Option<Frame>, Fault> {
+    let Some(mut head) = buffer.get(..HEAD_LEN) else {
+        return Ok(None);
+    };
+    let (size, offset) = (head.get_u32() as usize, usize::from(head.get_u8()) * 4);
+    let (kind, channel) = (head.get_u8(), head.get_u16());
+    if size > size_max as usize {
+        let text = format!("frame size ({size} bytes) > maximum frame size ({size_max} bytes)");
+        return Err(Fault::new(FRAMING_ERROR, text));
+    }
+    if !(HEAD_LEN..=size).contains(&offset) {
+        let text = format!("invalid data offset ({offset} bytes) in a frame of {size} bytes");
+        return Err(Fault::new(FRAMING_ERROR, text));
+    }
+    if buffer.len() < size {
+        return Ok(None);
+    }
+    buffer.advance(offset);
+    let body = buffer.split_to(size - offset).freeze();
+    Ok(Some(Frame { kind, channel, body }))
+}
+
+/// Whether `input` begins with a whole frame that attaches a link or completes a message.
+pub fn is_request(input: &[u8]) -> bool {
+    let Some(mut head) = input.get(..HEAD_LEN) else { return false };
+    let (size, offset) = (head.get_u32() as usize, usize::from(head.get_u8()) * 4);
+    let performative = input.get(offset..size).and_then(|mut body| Performative::decode(&mut body).ok());
+    matches!(performative, Some(Performative::Attach(_) | Performative::Transfer(Transfer { more: false, .. })))
+}
+
+/// Appends a frame with a performative.
+#[inline]
+pub fn put<'a>(out: &mut BytesMut, channel: u16, performative: &impl Composite<'a>) {
+    put_before(out, channel, performative, 0);
+}
+
+/// Appends a frame whose payload is `head` and then `rest`. The caller sees to it that the frame is not too large.
+#[inline]
+pub fn put_transfer(out: &mut impl Sink, channel: u16, transfer: &Transfer<'_>, head: &[u8], rest: Bytes) {
+    put_before(out.buffer(), channel, transfer, head.len() + rest.len());
+    out.buffer().put_slice(head);
+    out.share(rest);
+}
+
+#[inline]
+fn put_before<'a, P: Composite<'a>>(out: &mut BytesMut, channel: u16, performative: &P, payload_len: usize) {
+    let (start, [high, low]) = (out.len(), channel.to_be_bytes());
+    let kind = if P::CODE >= 0x40 { SASL } else { AMQP };
+    out.put_slice(&[0, 0, 0, 0, 2, kind, high, low]);
+    performative.write(&mut Writer::new(out));
+    let size = (out.len() - start + payload_len) as u32;
+    out[start..start + 4].copy_from_slice(&size.to_be_bytes());
+}

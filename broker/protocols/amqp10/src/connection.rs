@@ -1,0 +1,404 @@
+//! One connection: protocol headers, SASL, open and close, and the table of channels.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::{Buf as _, Bytes, BytesMut};
+use warren_directory::statistics::ClientGauges;
+use warren_machines::auth::{BackendKind, Identity, Mechanism};
+use warren_model::amqp10::{Value, Writer, convert};
+use warren_session::session::describe::Details;
+use warren_session::session::{Buffered, End, Event, Name, Phase, Protocol, Session};
+
+use crate::OFFER;
+use crate::channel::{Channel, Client};
+use crate::codec::fault::{
+    DECODE_ERROR, FRAME_SIZE_TOO_SMALL, FRAMING_ERROR, ILLEGAL_STATE, NOT_ALLOWED, RESOURCE_LIMIT_EXCEEDED,
+    UNAUTHORIZED_ACCESS,
+};
+use crate::codec::performative::{Begin, Close, Open, SaslMechanisms, SaslOutcome};
+use crate::codec::{Fault, Frame, Performative, frame};
+
+/// RabbitMQ's limits: the size of frames before open, and the shortest idle timeout.
+const FRAME_MAX_UNOPENED: u32 = 8_192;
+const IDLE_TIMEOUT_MS_MIN: u32 = 1_000;
+/// The size of SASL frames on a node whose passwords may be tokens. AMQP 0-9-1 allows as much.
+const FRAME_MAX_TOKEN: u32 = 64 << 10;
+/// How often a channel checks whether the client has read enough for its next request.
+const READER_POLL_MS: u64 = 10;
+
+/// What the connection waits for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Stage {
+    SaslHeader,
+    Login,
+    AmqpHeader,
+    Open,
+    /// The broker has sent its open.
+    Frames,
+    /// The client has sent close, which waits for the frames that channels still hold.
+    Channels,
+}
+
+/// The protocol state of one client connection.
+pub struct Connection {
+    client: Client,
+    stage: Stage,
+    container_id: String,
+    channel_max: u16,
+    channels: BTreeMap<u16, Box<Channel>>,
+    /// The numbers of channels that have ended. Frames for them may have been on their way, and are ignored.
+    ended: BTreeSet<u16>,
+    /// The client has renewed its token, and not all links were checked again yet.
+    has_unchecked_links: bool,
+}
+
+impl Protocol for Connection {
+    fn name(&self) -> &'static Name {
+        OFFER.name
+    }
+
+    fn session(&self) -> &Session {
+        &self.client.session
+    }
+
+    fn session_mut(&mut self) -> &mut Session {
+        &mut self.client.session
+    }
+
+    fn on_input(&mut self, input: &mut BytesMut) -> u64 {
+        let mut frames = 0;
+        while self.client.session.takes_input(input, frame::is_request) {
+            let frame_max = match self.stage {
+                Stage::SaslHeader | Stage::AmqpHeader => {
+                    let Some(&header) = input.first_chunk() else { break };
+                    input.advance(header.len());
+                    self.on_header(&header);
+                    continue;
+                }
+                Stage::Login if self.client.session.limits().logins.chain != [BackendKind::Internal.into()] => {
+                    FRAME_MAX_TOKEN
+                }
+                Stage::Login | Stage::Open => FRAME_MAX_UNOPENED,
+                Stage::Frames => self.client.session.limits().frame_max,
+                Stage::Channels => {
+                    input.clear();
+                    break;
+                }
+            };
+            match frame::decode(input, frame_max) {
+                Ok(Some(frame)) => {
+                    frames += 1;
+                    self.on_frame(&frame);
+                }
+                Ok(None) => break,
+                Err(fault) => {
+                    self.close(&fault);
+                    // The start of the next frame cannot be found, so the client's close cannot be awaited.
+                    self.client.session.end(End::Refuse);
+                }
+            }
+        }
+        frames
+    }
+
+    fn on_event(&mut self, event: Event) {
+        if let Some(id) = event.channel() {
+            if let Some(channel) = self.channels.get_mut(&id.number).filter(|channel| channel.id == id)
+                && let Err(fault) = channel.on_event(&mut self.client, event)
+            {
+                self.end(id.number, Some(&fault));
+            }
+            return;
+        }
+        match event {
+            Event::QueueGone(group) => {
+                for channel in self.channels.values_mut() {
+                    channel.on_queue_gone(&mut self.client, group);
+                }
+            }
+            Event::LoggedIn { .. } => {
+                self.client.send(0, &SaslOutcome { code: 0 });
+                self.stage = Stage::AmqpHeader;
+            }
+            Event::LoginRefused(_) => self.client.send(0, &SaslOutcome { code: 1 }),
+            Event::Opened(Ok(())) => self.send_open(),
+            Event::Opened(Err(refusal)) | Event::Close(refusal) => self.close(&refusal.into()),
+            Event::Renewed(Ok(())) => self.check_access(),
+            Event::Renewed(Err(refusal)) => self.close(&Fault::new(UNAUTHORIZED_ACCESS, refusal.text)),
+            Event::Decided => {
+                if self.has_unchecked_links {
+                    self.check_access();
+                }
+                self.each_channel(Channel::on_decided);
+            }
+            Event::HeartbeatDue => self.client.session.output_mut().put_slice(frame::HEARTBEAT),
+            Event::Silent => {
+                let text = "no frame received from client within idle timeout threshold";
+                self.close(&Fault::new(RESOURCE_LIMIT_EXCEEDED, text));
+                self.client.session.end(End::AfterOutput);
+            }
+            Event::Ended => self.drop_channels(),
+            Event::CloseAnswerDue => self.client.send(0, &Close::default()),
+            _ => {}
+        }
+    }
+
+    fn finish_work(&mut self) {
+        while self.client.session.may_work()
+            && let Some((&number, channel)) = self.channels.iter_mut().find(|(_, channel)| channel.can_resume())
+            && let Some(body) = channel.take_held(&mut self.client)
+        {
+            self.run(number, &body, false);
+        }
+        for channel in self.channels.values_mut() {
+            channel.end_turn(&mut self.client);
+        }
+        self.answer_close();
+    }
+
+    fn has_work(&self) -> bool {
+        self.is_close_due() || self.channels.values().any(|channel| channel.can_resume())
+    }
+
+    fn poll_ms(&self) -> Option<u64> {
+        self.channels.values().any(|channel| channel.awaits_reader()).then_some(READER_POLL_MS)
+    }
+
+    fn buffered(&self) -> Buffered {
+        let undecided: usize = self.channels.values().map(|channel| channel.undecided_bytes()).sum();
+        Buffered { held: self.client.buffered.held + undecided, ..self.client.buffered }
+    }
+
+    fn details(&self) -> Details {
+        let channels = self.channels.values();
+        Details {
+            frame_max: self.client.frame_max,
+            channel_max: self.channel_max,
+            container_id: self.container_id.clone(),
+            channels: channels.map(|channel| channel.describe(&self.client)).collect(),
+            mqtt: None,
+        }
+    }
+
+    fn gauges(&self, channel: u16) -> ClientGauges {
+        self.channels.get(&channel).map(|channel| channel.gauges()).unwrap_or_default()
+    }
+}
+
+impl Connection {
+    /// A connection that was just accepted.
+    pub fn new(session: Session) -> Self {
+        Self {
+            channel_max: session.limits().sessions_max - 1,
+            client: Client::new(session),
+            stage: Stage::SaslHeader,
+            container_id: String::new(),
+            channels: BTreeMap::new(),
+            ended: BTreeSet::new(),
+            has_unchecked_links: false,
+        }
+    }
+
+    fn on_header(&mut self, header: &[u8; 8]) {
+        let (expected, next) = match self.stage {
+            Stage::SaslHeader => (frame::SASL_HEADER, Stage::Login),
+            _ => (frame::AMQP_HEADER, Stage::Open),
+        };
+        let session = &mut self.client.session;
+        session.output_mut().put_slice(expected);
+        if header != expected {
+            return session.end(End::AfterOutput);
+        }
+        self.stage = next;
+        if next == Stage::Login {
+            let offered = session.greeting().mechanisms;
+            let names = Writer::collect(|out| out.symbols(offered.into_iter().map(Mechanism::name)));
+            let mechanisms = Value::of(&names);
+            self.client.send(0, &SaslMechanisms { mechanisms });
+        }
+    }
+
+    fn on_frame(&mut self, frame: &Frame) {
+        let expected = if self.stage == Stage::Login { frame::SASL } else { frame::AMQP };
+        if frame.body.is_empty() {
+            // A heartbeat.
+        } else if frame.kind == expected {
+            self.run(frame.channel, &frame.body, true);
+        } else {
+            self.close(&Fault::new(FRAMING_ERROR, format!("unexpected frame type {}", frame.kind)));
+        }
+    }
+
+    /// Handles a frame's body. If it `is_new`, it must not overtake those that its channel holds.
+    fn run(&mut self, number: u16, body: &Bytes, is_new: bool) {
+        if let Err(fault) = self.try_run(number, body, is_new) {
+            self.close(&fault);
+        }
+    }
+
+    fn try_run(&mut self, number: u16, body: &Bytes, is_new: bool) -> Result<(), Fault> {
+        let mut payload = &body[..];
+        let performative = Performative::decode(&mut payload)?;
+        let session = &mut self.client.session;
+        match (session.phase(), &performative) {
+            (Phase::Starting, Performative::SaslInit(init)) => {
+                let response = Bytes::copy_from_slice(init.initial_response.unwrap_or_default());
+                session.log_in(Identity::from_sasl(init.mechanism.0, &response));
+            }
+            (Phase::Tuning, Performative::Open(open)) => self.on_open(open)?,
+            (Phase::Closing, Performative::Close(_)) => session.end(End::AfterOutput),
+            (Phase::Closing, _) => {}
+            (_, Performative::Unknown) => return Err(Fault::new(DECODE_ERROR, "unknown performative")),
+            (Phase::Running, Performative::Close(_)) => {
+                self.stage = Stage::Channels;
+                self.answer_close();
+            }
+            (Phase::Running, Performative::Open(_)) => return Err(Fault::new(ILLEGAL_STATE, "a second open")),
+            (Phase::Running, _) => match (self.channels.get_mut(&number), &performative) {
+                (Some(channel), _) if is_new && channel.must_hold() => channel.hold(&mut self.client, body),
+                (Some(_), Performative::End(_)) => self.end(number, None),
+                (Some(channel), _) => {
+                    if let Err(fault) = channel.on_frame(&mut self.client, &performative, body, payload) {
+                        self.end(number, Some(&fault));
+                    }
+                }
+                (None, Performative::Begin(begin)) => self.begin(number, begin)?,
+                (None, _) if self.ended.contains(&number) => {}
+                (None, _) => return Err(Fault::new(ILLEGAL_STATE, format!("no session on channel {number}"))),
+            },
+            _ => return Err(Fault::new(ILLEGAL_STATE, "unexpected frame before open")),
+        }
+        Ok(())
+    }
+
+    fn on_open(&mut self, open: &Open<'_>) -> Result<(), Fault> {
+        let (frame_max, idle_ms) = (open.max_frame_size.unwrap_or(u32::MAX), open.idle_time_out.unwrap_or(0));
+        if frame_max < frame::SIZE_MIN {
+            let text = format!("max-frame-size ({frame_max} bytes) < minimum ({} bytes)", frame::SIZE_MIN);
+            return Err(Fault::new(FRAME_SIZE_TOO_SMALL, text));
+        }
+        if (1..IDLE_TIMEOUT_MS_MIN).contains(&idle_ms) {
+            let text = format!("idle-time-out ({idle_ms} ms) < minimum ({IDLE_TIMEOUT_MS_MIN} ms)");
+            return Err(Fault::new(NOT_ALLOWED, text));
+        }
+        self.client.frame_max = self.client.frame_max.min(frame_max);
+        self.channel_max = open.channel_max.unwrap_or(u16::MAX).min(self.channel_max);
+        self.container_id = open.container_id.unwrap_or_default().to_owned();
+        let session = &mut self.client.session;
+        session.introduce(&convert::to_table(open.properties))?;
+        session.tune(u64::from(session.limits().heartbeat_s) * 1_000, idle_ms.into());
+        let named = open.hostname.and_then(|name| name.strip_prefix("vhost:"));
+        let vhost = named.unwrap_or(&session.limits().default_vhost).to_owned();
+        session.open(&vhost);
+        Ok(())
+    }
+
+    fn send_open(&mut self) {
+        self.stage = Stage::Frames;
+        let session = &mut self.client.session;
+        let greeting = session.greeting();
+        let limits = session.limits();
+        let capabilities = Writer::collect(|out| out.symbols(["LINK_PAIR_V1_0", "ANONYMOUS-RELAY"]));
+        let properties = Writer::collect(|out| {
+            out.map(|map| {
+                map.symbol_key("node").put(&*limits.node_name);
+                greeting.properties.iter().for_each(|(key, text)| map.symbol_key(key).put(&**text));
+            });
+        });
+        let open = Open {
+            container_id: Some(&greeting.cluster_name),
+            max_frame_size: Some(limits.frame_max),
+            channel_max: Some(self.channel_max),
+            idle_time_out: Some(u32::from(limits.heartbeat_s) * 500),
+            offered_capabilities: Value::of(&capabilities),
+            properties: Value::of(&properties),
+            ..Open::default()
+        };
+        self.client.send(0, &open);
+    }
+
+    fn begin(&mut self, number: u16, begin: &Begin) -> Result<(), Fault> {
+        if number > self.channel_max {
+            let text = format!("channel number ({number}) exceeds maximum channel number ({})", self.channel_max);
+            return Err(Fault::new(FRAMING_ERROR, text));
+        }
+        let channel = Channel::begin(&mut self.client, number, begin)?;
+        self.channels.insert(number, Box::new(channel));
+        Ok(())
+    }
+
+    /// Ends a channel, because of a fault or because the client has ended it.
+    fn end(&mut self, number: u16, fault: Option<&Fault>) {
+        let Some(mut channel) = self.channels.remove(&number) else {
+            return;
+        };
+        self.ended.insert(number);
+        channel.end(&mut self.client, fault);
+        // The client may have begun another session on this channel already.
+        while let Some(body) = channel.take_held(&mut self.client) {
+            self.run(number, &body, true);
+            if let Some(next) = self.channels.get_mut(&number) {
+                next.take_over_held(&mut channel);
+            }
+        }
+        channel.forget(&mut self.client);
+    }
+
+    /// Ends the channels with a link that the user could no longer attach.
+    fn check_access(&mut self) {
+        let mut is_decided = true;
+        self.each_channel(|channel, client| {
+            is_decided &= channel.check_access(&mut client.session)?;
+            Ok(())
+        });
+        self.has_unchecked_links = !is_decided;
+    }
+
+    /// Ends the channels for which `act` fails.
+    fn each_channel(&mut self, mut act: impl FnMut(&mut Channel, &mut Client) -> Result<(), Fault>) {
+        let channels = self.channels.iter_mut();
+        let failed = channels.filter_map(|(number, channel)| Some((*number, act(channel, &mut self.client).err()?)));
+        for (number, fault) in failed.collect::<Vec<_>>() {
+            self.end(number, Some(&fault));
+        }
+    }
+
+    /// Whether the client has sent close, and no channel holds an earlier frame.
+    fn is_close_due(&self) -> bool {
+        self.stage == Stage::Channels && self.client.buffered.held == 0 && self.client.session.phase() == Phase::Running
+    }
+
+    fn answer_close(&mut self) {
+        if self.is_close_due() && self.client.session.may_work() {
+            self.client.session.end(End::ByClient(""));
+        }
+    }
+
+    /// Closes the connection because of a fault.
+    fn close(&mut self, fault: &Fault) {
+        if self.stage == Stage::AmqpHeader {
+            return self.client.session.end(End::AfterOutput);
+        }
+        if self.client.session.phase().is_told_of_faults() {
+            tracing::warn!(peer = %self.client.session.endpoints().peer, %fault, "connection closed");
+            if self.stage == Stage::Open {
+                // A close may only follow an open, which clients take for success: they would reconnect for ever.
+                return self.client.session.end(End::Refuse);
+            }
+            let error = Some(fault.error());
+            self.client.send(0, &Close { error });
+        }
+        self.client.session.end(End::Fault);
+        self.drop_channels();
+    }
+
+    /// The queues release the channels' messages and consumers when they are told that the session has ended.
+    fn drop_channels(&mut self) {
+        for channel in std::mem::take(&mut self.channels).into_values() {
+            channel.forget(&mut self.client);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

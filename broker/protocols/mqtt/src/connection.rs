@@ -1,0 +1,416 @@
+//! One connection: decodes packets, passes the session's events on, and ends with the standard's codes.
+//!
+//! CONNECT, SUBSCRIBE and UNSUBSCRIBE are [jobs](job), which wait for the cluster. Acknowledgements and pings overtake a
+//! job, and all other packets stay in the input until it is done.
+
+use bytes::BytesMut;
+use warren_directory::metadata::LAG_POLL_MS;
+use warren_directory::statistics::ClientGauges;
+use warren_machines::mqtt_settings::Settings;
+use warren_machines::queue::client::ChannelId;
+use warren_model::name::{ClientId, RoutingKey};
+use warren_session::session::describe::{Details, MqttInfo};
+use warren_session::session::life::SHUTDOWN;
+use warren_session::session::{Buffered, End, Event, Name, Parcel, Protocol, Reason, Refusal, Session};
+
+use self::deliver::Deliveries;
+use self::held::Held;
+use self::job::{Awaits, Job};
+use self::publish::Publishes;
+use self::retained::Retained;
+use self::subscribe::Subscriptions;
+use crate::NAMES;
+use crate::codec::{Code, Fault, Packet, Properties, Version, kind, peek_len, peek_version};
+
+mod connect;
+mod deliver;
+mod held;
+mod job;
+mod publish;
+mod retained;
+mod subscribe;
+
+/// The size limit for all packets after CONNECT but PUBLISH.
+const CONTROL_SIZE_MAX: u32 = 1 << 20;
+
+/// The numbers of the orders that can wait for their answers at the same time.
+const JOB: u8 = 0;
+const LOOKUP: u8 = 1;
+const RECEIPTS: u8 = 2;
+const PENDING: u8 = 3;
+
+/// The protocol state of one client connection.
+pub struct Connection {
+    session: Session,
+    state: State,
+    client: Client,
+    /// The session's only channel, which has confirms.
+    channel: ChannelId,
+    /// The group id of the virtual host's store; 0 until it was asked for the client id.
+    store: u64,
+    /// The size of the incomplete packet in the input, and whether its full size was announced.
+    unfinished: usize,
+    is_announced: bool,
+    job: Option<Box<Job>>,
+    /// Set from CONNACK until the client's first packet is done: when to stop waiting for that packet.
+    first_packet_ms: Option<u64>,
+    held: Held,
+    publishes: Publishes,
+    subscriptions: Subscriptions,
+    deliveries: Deliveries,
+    retained: Retained,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum State {
+    /// Waits for CONNECT.
+    New,
+    /// The client waits for CONNACK.
+    Connecting,
+    /// It gets a CONNACK with this code after a delay.
+    Refused(Code),
+    Connected,
+    Ended,
+}
+
+/// What the client and the broker have agreed on.
+#[derive(Default)]
+struct Client {
+    version: Version,
+    id: ClientId,
+    clean_start: bool,
+    keep_alive_s: u16,
+    expiry_s: u32,
+    /// The routing key of its will, if it has one.
+    will: Option<RoutingKey>,
+    /// Whether its user may only connect through the loopback interface, and it does not.
+    is_too_far: bool,
+    /// Whether its session can outlive a connection, or has done so. Then it has a queue, and the store has its packet ids.
+    is_persistent: bool,
+    /// See [`warren_proto::mqtt::Connected::epoch`].
+    epoch: u64,
+    /// See [`warren_proto::mqtt::Bindings`].
+    has_lowered_qos: bool,
+    generation: u32,
+    /// The most deliveries that it may have unacknowledged.
+    window: u16,
+    packet_size_max: u32,
+    topic_alias_max: u16,
+}
+
+impl Protocol for Connection {
+    fn name(&self) -> &'static Name {
+        &NAMES[self.client.version as usize - Version::V31 as usize]
+    }
+
+    fn session(&self) -> &Session {
+        &self.session
+    }
+
+    fn session_mut(&mut self) -> &mut Session {
+        &mut self.session
+    }
+
+    fn on_input(&mut self, input: &mut BytesMut) -> u64 {
+        let mut packets = 0;
+        loop {
+            // If a DISCONNECT waited for the store, the client's next connection could take over and set off the will.
+            if input.first().is_some_and(|first| first >> 4 == kind::DISCONNECT)
+                && self.session.may_work()
+                && let Err(fault) = self.abandon_held()
+            {
+                self.fail(&fault);
+            }
+            let overtakes =
+                input.first().map(|first| matches!(first >> 4, kind::PUBACK..=kind::PUBCOMP | kind::PINGREQ));
+            let must_wait = overtakes.is_some_and(|overtakes| !overtakes || self.state != State::Connected);
+            self.session.pause_input(must_wait && (self.job.is_some() || self.waits_for_held(input[0])));
+            if !self.session.takes_input(input, |_| overtakes == Some(false)) {
+                break;
+            }
+            match self.next_packet(input).and_then(|packet| packet.map(|packet| self.on_packet(packet)).transpose()) {
+                Ok(Some(())) => packets += 1,
+                Ok(None) => break,
+                Err(fault) => self.fail(&fault),
+            }
+        }
+        self.unfinished = if self.is_announced { input.len() } else { 0 };
+        packets
+    }
+
+    fn on_event(&mut self, event: Event) {
+        if let Err(fault) = self.handle(event) {
+            self.fail(&fault);
+        }
+    }
+
+    fn finish_work(&mut self) {
+        if let Err(fault) = self.continue_due_job() {
+            self.fail(&fault);
+        }
+        self.first_packet_ms
+            .take_if(|due_ms| *due_ms <= self.session.now_ms() && self.job.as_deref().is_none_or(Job::is_long));
+        if self.state == State::Connected {
+            self.send_deliveries();
+        }
+    }
+
+    fn has_work(&self) -> bool {
+        self.job_due_ms().is_some_and(|due_ms| due_ms <= self.session.now_ms())
+            || self.can_deliver()
+            || self.can_route_held()
+    }
+
+    /// A persistent session keeps a subscription whose client has not waited for the SUBACK.
+    fn holds_input(&self) -> bool {
+        !self.held.is_empty() || self.job.as_ref().is_some_and(|job| job.is_subscribe())
+    }
+
+    fn is_connecting(&self) -> bool {
+        self.state == State::Connecting || self.first_packet_ms.is_some()
+    }
+
+    fn poll_ms(&self) -> Option<u64> {
+        if self.held.is_first_ready() && self.session.is_catalog_outdated() {
+            return Some(LAG_POLL_MS);
+        }
+        let due_ms = if self.job.is_some() { self.job_due_ms() } else { self.first_packet_ms }?;
+        Some(due_ms.saturating_sub(self.session.now_ms()))
+    }
+
+    fn buffered(&self) -> Buffered {
+        Buffered {
+            unfinished: self.unfinished,
+            held: self.held.bytes + self.job.as_ref().map_or(0, |job| job.bytes),
+            declared: self.publishes.memory()
+                + self.subscriptions.memory()
+                + self.deliveries.memory()
+                + self.retained.memory(),
+        }
+    }
+
+    fn details(&self) -> Details {
+        let Client { id, clean_start, keep_alive_s, expiry_s, will, window, .. } = &self.client;
+        let mqtt = MqttInfo {
+            client_id: id.into(),
+            clean_start: *clean_start,
+            keep_alive_s: *keep_alive_s,
+            session_expiry_s: *expiry_s,
+            has_will: will.is_some(),
+            exchange: self.settings().exchange.clone(),
+            prefetch: *window,
+            unconfirmed: (self.held.len() + self.publishes.unconfirmed()) as u64,
+            unacknowledged: self.deliveries.unacknowledged() as u64,
+            subscriptions: self.subscriptions.describe(self.settings().topics),
+        };
+        Details { mqtt: Some(Box::new(mqtt)), ..Details::default() }
+    }
+
+    fn gauges(&self, _: u16) -> ClientGauges {
+        ClientGauges { consumers: u64::from(!self.subscriptions.is_empty()), ..ClientGauges::default() }
+    }
+}
+
+impl Connection {
+    /// A connection that was just accepted.
+    pub fn new(session: Session) -> Self {
+        Self {
+            session,
+            state: State::New,
+            client: Client::default(),
+            channel: ChannelId::default(),
+            store: 0,
+            unfinished: 0,
+            is_announced: false,
+            job: None,
+            first_packet_ms: None,
+            held: Held::default(),
+            publishes: Publishes::default(),
+            subscriptions: Subscriptions::default(),
+            deliveries: Deliveries::default(),
+            retained: Retained::default(),
+        }
+    }
+
+    fn settings(&self) -> &Settings {
+        &self.session.limits().mqtt
+    }
+
+    /// Takes the next packet from the input, if it is complete and may be handled now.
+    fn next_packet(&mut self, input: &mut BytesMut) -> Result<Option<Packet>, Fault> {
+        let (packet_kind, settings) = (input[0] >> 4, self.settings());
+        let size_max = match (self.state, packet_kind) {
+            (State::New, kind::CONNECT) => settings.connect_size_max,
+            (State::New, _) => return Err(protocol_error("the first packet is not CONNECT")),
+            (_, kind::PUBLISH) => settings.packet_size_max,
+            _ => settings.packet_size_max.min(CONTROL_SIZE_MAX),
+        };
+        let Some(size) = peek_len(input)? else { return Ok(None) };
+        if size > size_max as usize {
+            return Err(Fault::new(Code::PACKET_TOO_LARGE, format!("a packet has {size} bytes, more than {size_max}")));
+        }
+        if packet_kind == kind::PUBLISH && self.session.is_alarmed() {
+            self.session.block();
+            // This tells the session that input is left, for when the alarm is over.
+            self.session.takes_input(input, |_| false);
+            return Ok(None);
+        }
+        if input.len() < size {
+            if !std::mem::replace(&mut self.is_announced, true) {
+                // Only the payload counts towards the broker's limit for messages, which is checked once it is known.
+                let size = self.session.limits().message_size_max.min(size as u64);
+                self.session.announce(size).map_err(fault)?;
+            }
+            return Ok(None);
+        }
+        self.is_announced = false;
+        if self.state == State::New {
+            // Only a client of version 5 is told why its CONNECT is malformed, and any client that its version is unknown.
+            self.client.version = peek_version(&input[..size]).unwrap_or_default();
+            self.state = State::Connecting;
+        }
+        Packet::decode(input, self.client.version)
+    }
+
+    fn on_packet(&mut self, packet: Packet) -> Result<(), Fault> {
+        self.first_packet_ms = self.first_packet_ms.map(|_| 0);
+        match packet {
+            Packet::Connect(connect) if self.state == State::Connecting => self.on_connect(*connect),
+            Packet::Publish(publish) => self.on_publish(publish),
+            Packet::PubRel(id, _) => self.on_pubrel(id),
+            Packet::PubAck(id, code) => self.on_puback(id, code),
+            Packet::PubRec(id, code) => self.on_pubrec(id, code),
+            Packet::PubComp(id, _) => self.on_pubcomp(id),
+            Packet::Subscribe { id, subscription_id, filters } => self.on_subscribe(id, subscription_id, filters),
+            Packet::Unsubscribe(id, filters) => self.on_unsubscribe(id, filters),
+            Packet::PingReq => {
+                self.send(&Packet::PingResp);
+                Ok(())
+            }
+            Packet::Disconnect(code, properties) => self.on_disconnect(code, &properties),
+            Packet::Connect(_) => Err(protocol_error("a second CONNECT")),
+            Packet::Auth => Err(protocol_error("AUTH, although CONNECT has named no authentication method")),
+            Packet::ConnAck { .. } | Packet::SubAck(..) | Packet::UnsubAck(..) | Packet::PingResp => {
+                Err(protocol_error("a packet that only a server may send"))
+            }
+        }
+    }
+
+    fn handle(&mut self, event: Event) -> Result<(), Fault> {
+        match (event, self.state) {
+            (Event::Ended, _) => {
+                if !matches!(self.state, State::Refused(_)) {
+                    self.state = State::Ended;
+                }
+                self.session.pause_input(false);
+                self.check_will();
+                self.drop_deliveries();
+                self.drop_retained();
+                (self.job, self.held, self.publishes, self.subscriptions, self.is_announced, self.unfinished) =
+                    Default::default();
+            }
+            (Event::CloseAnswerDue, State::Refused(code)) => self.refuse(&Fault::new(code, "the login was refused")),
+            // It comes after the session's end has begun.
+            (Event::LoginRefused(_), _) => self.on_login_refused(),
+            (_, State::Refused(_) | State::Ended) => {}
+            (Event::LoggedIn { .. }, _) => self.on_logged_in()?,
+            (Event::Opened(result), _) => {
+                self.channel = result.and_then(|()| self.session.open_channel(1, true)).map_err(fault)?
+            }
+            (Event::Answered(_, result), _) => self.on_answered(result.map(drop))?,
+            (Event::Decided, _) => self.on_arrived(Awaits::Decision)?,
+            (Event::Replied(_, number, result), _) => match (number, (*result).map_err(fault)?) {
+                (LOOKUP, (answer, payloads)) => {
+                    self.on_found(answer, payloads);
+                    self.on_arrived(Awaits::Page)?;
+                }
+                (RECEIPTS, (answer, _)) => self.on_receipts(answer)?,
+                (PENDING, (answer, _)) => self.on_recorded(&answer)?,
+                (_, (answer, _)) => self.on_replied(answer)?,
+            },
+            (Event::ConfirmsDue(_), _) => self.on_confirms()?,
+            (Event::Deliver(_, Parcel::Delivery(delivery)), _) => self.on_delivery(delivery),
+            (Event::Round(round, picks), _) => self.on_round(&round, &picks)?,
+            // A queue ends a consumer by itself only for that of a later owner.
+            (Event::Ousted | Event::ConsumerEnded(.., Some(_)), _) => return Err(taken_over()),
+            (Event::ConsumerEnded(..), _) => {
+                return Err(Fault::new(Code::ADMINISTRATIVE_ACTION, "a queue of the session was deleted"));
+            }
+            (Event::QueueGone(group), _) if group == self.store => {
+                return Err(Fault::new(Code::UNAVAILABLE, "the store of sessions was deleted"));
+            }
+            (Event::QueueGone(group), _) if group == self.subscriptions.inbox => {
+                let text = "the node's inbox is gone, as after the node was unreachable: messages may be missing";
+                return Err(Fault::new(Code::UNAVAILABLE, text));
+            }
+            (Event::Silent, _) => return Err(Fault::new(Code::KEEP_ALIVE_TIMEOUT, "the keep alive has passed")),
+            (Event::Close(refusal), _) => return Err(fault(refusal)),
+            _ => {}
+        }
+        Ok(())
+    }
+
+    fn send(&mut self, packet: &Packet) {
+        packet.encode(self.client.version, self.session.output_mut());
+    }
+
+    /// Ends the connection, and tells the client why as far as its version can.
+    fn fail(&mut self, fault: &Fault) {
+        let (peer, client_id, code) = (self.session.endpoints().peer, &self.client.id, fault.code.0);
+        match fault.code {
+            Code::TAKEN_OVER | Code::SHUTTING_DOWN | Code::ADMINISTRATIVE_ACTION | Code::KEEP_ALIVE_TIMEOUT => {
+                tracing::info!(%peer, ?client_id, code, reason = ?fault.text, "an MQTT connection is closed");
+            }
+            _ => tracing::warn!(%peer, ?client_id, code, reason = ?fault.text, "an MQTT connection has failed"),
+        }
+        match self.state {
+            State::Connecting => self.refuse(fault),
+            State::Connected if self.client.version == Version::V5 => {
+                let code = if fault.code == Code::UNAVAILABLE { Code::IMPLEMENTATION_ERROR } else { fault.code };
+                self.send(&Packet::Disconnect(code, self.reason(fault)));
+            }
+            _ => {}
+        }
+        self.close();
+    }
+
+    /// The Reason String, unless the client's packets are too small for it.
+    fn reason(&self, fault: &Fault) -> Properties {
+        let fits = fault.text.len() + 16 <= self.client.packet_size_max as usize;
+        Properties { reason: fits.then(|| fault.text.replace(char::is_control, " ")), ..Properties::default() }
+    }
+
+    fn close(&mut self) {
+        // The connection has its reason to end already.
+        let _fault = self.abandon_held();
+        self.flush_receipts();
+        self.record_pending();
+        (self.state, self.job) = (State::Ended, None);
+        self.session.end(End::AfterOutput);
+    }
+}
+
+fn protocol_error(text: impl Into<String>) -> Fault {
+    Fault::new(Code::PROTOCOL_ERROR, text)
+}
+
+fn taken_over() -> Fault {
+    Fault::new(Code::TAKEN_OVER, "another connection has taken the session over, or an operator has ended it")
+}
+
+/// The code for a refusal of the session.
+fn fault(refusal: Refusal) -> Fault {
+    let code = match refusal.reason {
+        Reason::AccessRefused | Reason::NoVhostAccess | Reason::Forbidden => Code::NOT_AUTHORIZED,
+        Reason::NoVhost => Code::BAD_CREDENTIALS,
+        Reason::LimitReached | Reason::ClientLimit | Reason::Exhausted => Code::QUOTA_EXCEEDED,
+        Reason::Expired => Code::CONNECT_TIME_EXCEEDED,
+        Reason::Forced if refusal.text == SHUTDOWN => Code::SHUTTING_DOWN,
+        Reason::Forced => Code::ADMINISTRATIVE_ACTION,
+        Reason::InternalError | Reason::Undecided => Code::UNAVAILABLE,
+        Reason::NotFound | Reason::Locked | Reason::PreconditionFailed | Reason::Conflict | Reason::NotSupported => {
+            Code::UNSPECIFIED
+        }
+    };
+    Fault::new(code, refusal.text)
+}

@@ -1,0 +1,350 @@
+//! CONNECT and DISCONNECT: the login, the virtual host, and the client's session in the store.
+
+use bytes::Bytes;
+use warren_machines::auth::{Credentials, Identity, Mechanism, may_connect_from};
+use warren_model::mqtt::{RECEIVE_MAX, SMALL_WILL_BYTES, client_id, session_queue};
+use warren_model::name::RoutingKey;
+use warren_model::types::{ShortStr, Table, Value};
+use warren_proto::mqtt::{self, Hold, Status, answer::Kind as Answer, request::Kind as Question};
+use warren_session::session::{End, Need, Reason, Request};
+
+use super::deliver::WINDOW_MAX;
+use super::job::{Awaits, Progress, Stop, Task};
+use super::{Client, Connection, State, fault, protocol_error};
+use crate::codec::{Code, Connect, Fault, Packet, Properties, Publish, Qos, Version};
+
+/// How long a client waits for the previous owner of its id to end in order. Only an owner whose node is frozen or cut off
+/// needs longer than two commits.
+const TAKEOVER_MS: u64 = 2_000;
+
+/// A client keeps its place among those that are being let in while its first SUBSCRIBE is answered, if that comes within
+/// this time. Otherwise all of a crowd could wait for their bindings at once.
+const FIRST_PACKET_MS: u64 = 500;
+
+/// A CONNECT that has no answer yet.
+#[derive(Default)]
+pub(super) struct Connecting {
+    vhost: String,
+    will: Option<Publish>,
+    has_begun: bool,
+    /// For CONNACK.
+    properties: Properties,
+    /// The store gets Clean Start: the client has asked for it, or its session has lost a queue.
+    starts_over: bool,
+    /// The store has said that the session is another user's.
+    is_foreign: bool,
+    /// The catalog may have lacked some of the session's bindings, so the job has waited for the metadata.
+    has_caught_up: bool,
+    /// The question that the store has got, and its answer if that has made this connection the owner.
+    attempt: Option<mqtt::Connect>,
+    connected: Option<mqtt::Connected>,
+}
+
+impl Connection {
+    pub(super) fn on_connect(&mut self, connect: Connect) -> Result<(), Fault> {
+        let (version, clean_start, asked) = (connect.version, connect.clean_start, &connect.properties);
+        let settings = self.settings();
+        let expiry_s =
+            if version == Version::V5 || clean_start { asked.session_expiry_s.unwrap_or(0) } else { u32::MAX };
+        let is_too_patient = version == Version::V5
+            && settings.keep_alive_max_s > 0
+            && !(1..=settings.keep_alive_max_s).contains(&connect.keep_alive_s);
+        let mut properties = Properties {
+            session_expiry_s: Some(settings.session_expiry_max_s).filter(|max_s| *max_s < expiry_s),
+            server_keep_alive_s: is_too_patient.then_some(settings.keep_alive_max_s),
+            receive_max: Some(RECEIVE_MAX),
+            packet_size_max: Some(settings.packet_size_max),
+            topic_alias_max: Some(settings.topic_alias_max).filter(|max| *max > 0),
+            ..Properties::default()
+        };
+        self.client = Client {
+            version,
+            id: client_id(&connect.client_id),
+            clean_start,
+            keep_alive_s: properties.server_keep_alive_s.unwrap_or(connect.keep_alive_s),
+            expiry_s: properties.session_expiry_s.unwrap_or(expiry_s),
+            window: asked.receive_max.unwrap_or(u16::MAX).min(settings.prefetch).clamp(1, WINDOW_MAX),
+            packet_size_max: asked.packet_size_max.unwrap_or(u32::MAX),
+            topic_alias_max: asked.topic_alias_max.unwrap_or(0).min(settings.topic_alias_max),
+            ..Client::default()
+        };
+        if let Some(method) = &asked.authentication_method {
+            return Err(Fault::new(
+                Code::BAD_AUTHENTICATION_METHOD,
+                format!("unknown authentication method {method:.64}"),
+            ));
+        }
+        self.check_client_id(&connect)?;
+        if connect.client_id.is_empty() {
+            self.client.id = client_id(&self.session.random_name(""));
+            properties.assigned_client_id = Some((&self.client.id).into());
+        }
+        let connack = Packet::ConnAck { is_present: false, code: Code::SUCCESS, properties: properties.clone() };
+        if connack.encoded_len(version) > self.client.packet_size_max as usize {
+            return Err(Fault::new(Code::PACKET_TOO_LARGE, "the client's Maximum Packet Size has no room for CONNACK"));
+        }
+        let (vhost, identity) = self.identify(connect.user.as_deref(), connect.password.clone())?;
+        let user_properties =
+            asked.user().map(|(name, value)| (ShortStr::cut(name), Value::from(value.to_owned()))).collect::<Table>();
+        let mut listed = Table::new();
+        listed.insert("client_id", String::from(&self.client.id));
+        if !user_properties.is_empty() {
+            listed.insert("user_property", user_properties);
+        }
+        self.session.introduce(&listed).map_err(fault)?;
+        self.session.identify_client(self.client.id.clone());
+
+        let (starts_over, will) = (clean_start, connect.will);
+        let bytes = will.as_ref().map_or(0, |will| will.encoded_len(Version::V5));
+        let connecting = Connecting { vhost, will, properties, starts_over, ..Connecting::default() };
+        self.put_job(Task::Connect(Box::new(connecting)), bytes, Awaits::Answer);
+        self.session.log_in(Ok(identity));
+        Ok(())
+    }
+
+    fn check_client_id(&self, connect: &Connect) -> Result<(), Fault> {
+        let certified = self.settings().cert_client_id.and_then(|part| Some(self.session.certificate()?.login(part)));
+        if certified.is_some_and(|name| name != Some(&connect.client_id)) {
+            return Err(Fault::new(
+                Code::INVALID_CLIENT_ID,
+                "the client id is not the one in the client's certificate",
+            ));
+        }
+        let may_be_empty = connect.version == Version::V5 || (connect.version == Version::V311 && connect.clean_start);
+        if connect.client_id.is_empty() && !may_be_empty {
+            return Err(Fault::new(Code::INVALID_CLIENT_ID, "the client id is empty"));
+        }
+        Ok(())
+    }
+
+    /// Finds the client's virtual host, and who it claims to be, by RabbitMQ's rules.
+    fn identify(&mut self, user: Option<&str>, password: Option<Bytes>) -> Result<(String, Identity), Fault> {
+        let catalog = self.session.catalog();
+        let (limits, endpoints) = (self.session.limits(), self.session.endpoints());
+        let (named, user) = match user.map(|user| user.rsplit_once(':').ok_or(user)) {
+            Some(Ok((vhost, user))) => (Some(vhost.to_owned()), Some(user)),
+            Some(Err(user)) => (None, Some(user)),
+            None => (None, None),
+        };
+        let certified = self.session.certificate().and_then(|certificate| certificate.login(limits.cert_name));
+        let (name, identity) = match (user, password, certified, &limits.anonymous) {
+            (Some(user), Some(password), ..) if !password.is_empty() => {
+                (user, Identity::Password(Mechanism::Plain, Credentials { user: user.to_owned(), password }))
+            }
+            (None, None, Some(name), _) if limits.mqtt.cert_login => (name, Identity::Certificate),
+            (None, None, _, Some(anonymous)) => (anonymous.user.as_str(), Identity::Anonymous),
+            _ => return Err(Fault::new(Code::BAD_CREDENTIALS, "a user name and a password are needed")),
+        };
+        self.client.is_too_far = !may_connect_from(name, endpoints.peer.ip(), &limits.loopback_users);
+
+        let mapped = |parameter, key: &str| Some(catalog.global_parameter(parameter)?.get(key)?.as_str()?.to_owned());
+        let of_port = mapped("mqtt_port_to_vhost_mapping", &endpoints.local.port().to_string());
+        let vhost = match certified {
+            Some(name) => mapped("mqtt_default_vhosts", name).or(of_port).or(named),
+            None => named.or(of_port),
+        };
+        Ok((vhost.unwrap_or_else(|| limits.mqtt.vhost.clone()), identity))
+    }
+
+    pub(super) fn on_login_refused(&mut self) {
+        self.state = State::Refused(if self.client.is_too_far { Code::NOT_AUTHORIZED } else { Code::BAD_CREDENTIALS });
+        self.session.end(End::AnswerLate);
+    }
+
+    pub(super) fn on_logged_in(&mut self) -> Result<(), Fault> {
+        let Some(Connecting { vhost, .. }) = self.job.as_ref().and_then(|job| job.connecting()) else { return Ok(()) };
+        if !self.session.catalog().stage(vhost).is_open() {
+            let text = format!("vhost '{vhost}' is moving in from another broker, and MQTT clients are not relayed");
+            return Err(Fault::new(Code::UNAVAILABLE, text));
+        }
+        // The session gives up after two intervals, and the standard after one and a half times the keep alive.
+        self.session.tune(750 * u64::from(self.client.keep_alive_s), 0);
+        self.session.open(vhost);
+        Ok(())
+    }
+
+    /// The job of a CONNECT, once the channel is open.
+    pub(super) fn connect(&mut self, connecting: &mut Connecting, progress: &mut Progress) -> Result<(), Stop> {
+        progress.failure.take().map_or(Ok(()), Err)?;
+        // A client may have given up on this node and connected to another one. The turn's end shows if it has hung up.
+        if !std::mem::replace(&mut connecting.has_begun, true) {
+            return Err(Stop::Wait(Awaits::Time(0)));
+        }
+        if connecting.connected.is_none() {
+            connecting.connected = Some(self.take_client_id(connecting, progress)?);
+        }
+        let (Some(attempt), Some(connected)) = (&connecting.attempt, &mut connecting.connected) else { return Ok(()) };
+        let catalog = self.session.catalog();
+        for missing in connected.holds.iter_mut().filter(|hold| !catalog.has_queue(hold.group)) {
+            if catalog.routing_version() < missing.group {
+                return Err(self.pause(progress));
+            }
+            // The queue was deleted. If it was the session's own, the client must learn that it has no session.
+            if !self.renew_share(missing, progress)? {
+                (connecting.starts_over, connecting.attempt, connecting.connected) = (true, None, None);
+                return Err(self.pause(progress));
+            }
+        }
+        // A new queue cannot have the name of a doomed one.
+        for found in &attempt.found {
+            if !connected.holds.contains(found) && catalog.has_queue(found.group) {
+                return Err(self.request(Request::DeleteDoomed(found.group), progress));
+            }
+        }
+        (self.client.epoch, self.client.is_persistent) =
+            (connected.epoch, connected.is_present || self.client.expiry_s > 0);
+        // The bindings are the subscriptions, and they are only read once.
+        let bindings = connected.bindings.unwrap_or_default();
+        if catalog.routing_version() < bindings.routing_version && !connecting.has_caught_up {
+            connecting.has_caught_up = true;
+            return Err(self.request(Request::Barrier, progress));
+        }
+        self.check_subscriptions(&connected.holds, progress)?;
+        for hold in &connected.holds {
+            self.consume(hold)?;
+        }
+        // From here on the previous owner can record no receipt, because its consumer has ended.
+        let receipts = match self.subscriptions.own_queue() {
+            Some(group) => self.ask((group, Question::Receipts(mqtt::Receipts::default())), None, progress)?,
+            None => Status::Done.into(),
+        };
+        self.load_subscriptions(&connected.holds);
+        self.client.has_lowered_qos = bindings.has_lowered_qos;
+        self.client.generation = bindings.generation.wrapping_add((bindings.routing_version == u64::MAX).into());
+        if connecting.has_caught_up {
+            self.record_bindings(catalog.routing_version());
+        }
+        self.publishes.unreleased = connected.unreleased.iter().map(|id| *id as u16).collect();
+        let properties = std::mem::take(&mut connecting.properties);
+        self.send(&Packet::ConnAck { is_present: connected.is_present, code: Code::SUCCESS, properties });
+        (self.state, self.first_packet_ms) = (State::Connected, Some(self.session.now_ms() + FIRST_PACKET_MS));
+        self.resume_retained(&connected.pending);
+        Ok(self.on_receipts(receipts)?)
+    }
+
+    /// Makes this connection the owner of its client id.
+    fn take_client_id(
+        &mut self,
+        connecting: &mut Connecting,
+        progress: &mut Progress,
+    ) -> Result<mqtt::Connected, Stop> {
+        let catalog = self.session.catalog();
+        let Some(store) = catalog.store(self.session.vhost()) else {
+            return Err(self.request(Request::DeclareStore, progress));
+        };
+        let will = connecting.will.as_ref().map(|will| self.to_message(will, 0)).transpose()?;
+        let attempt = match &connecting.attempt {
+            Some(attempt) => attempt.clone(),
+            None => {
+                if let Some(will) = &will {
+                    self.session.check(Need::Publish(&will.exchange, Some(&will.routing_key)))?;
+                    if self.session.is_alarmed() && will.size() > SMALL_WILL_BYTES as usize {
+                        return Err(Fault::new(Code::UNAVAILABLE, "a node has an alarm, and the will is large").into());
+                    }
+                    self.client.will = Some(RoutingKey::from(&*will.routing_key));
+                }
+                if connecting.is_foreign {
+                    self.check_queue(&session_queue(&self.client.id, Qos::AtLeastOnce))?;
+                }
+                let (found, settings) = (self.find_queues()?, self.settings());
+                mqtt::Connect {
+                    client_id: (&self.client.id).into(),
+                    clean_start: connecting.starts_over,
+                    expiry_s: self.client.expiry_s,
+                    will_delay_s: connecting.will.as_ref().and_then(|will| will.properties.will_delay_s).unwrap_or(0),
+                    is_forced: self.session.now_ms() >= progress.began_ms + TAKEOVER_MS,
+                    found,
+                    // The session fills it in.
+                    user: 0,
+                    may_replace: connecting.is_foreign,
+                    limits: Some(mqtt::Limits {
+                        sessions: settings.sessions_max,
+                        retained: settings.retained_max,
+                        bytes: settings.retained_bytes_max,
+                        memory: settings.store_memory_max,
+                    }),
+                }
+            }
+        };
+        (self.store, connecting.attempt) = (store.group, Some(attempt.clone()));
+        match self.ask((store.group, Question::Connect(attempt)), will.as_ref(), progress)? {
+            Answer::Connected(connected) => Ok(connected),
+            full if full == Status::Full.into() => {
+                let text = "the virtual host's sessions have reached mqtt.sessions_max or limits.client_memory_max";
+                Err(Fault::new(Code::QUOTA_EXCEEDED, text).into())
+            }
+            full if full == Status::NoRoomForWill.into() => {
+                let text = "the virtual host's wills have reached mqtt.retained_bytes_max or limits.client_memory_max";
+                Err(Fault::new(Code::QUOTA_EXCEEDED, text).into())
+            }
+            other => {
+                connecting.is_foreign |= other == Status::Foreign.into();
+                connecting.attempt = None;
+                Err(self.pause(progress))
+            }
+        }
+    }
+
+    /// The queues that have the names of this client's. Whoever gets the client id can read them, or have them deleted.
+    fn find_queues(&mut self) -> Result<Vec<Hold>, Stop> {
+        let (catalog, mut found) = (self.session.catalog(), Vec::new());
+        for name in [Qos::AtMostOnce, Qos::AtLeastOnce].map(|qos| session_queue(&self.client.id, qos)) {
+            if let Some(queue) =
+                catalog.queue(self.session.vhost(), &name).filter(|queue| queue.exclusive_owner.is_none())
+            {
+                self.check_queue(&name)?;
+                found.push(Hold { queue: name, group: queue.group, ..Hold::default() });
+            }
+        }
+        Ok(found)
+    }
+
+    /// Answers a CONNECT with an error. Before version 5, a malformed one has no answer.
+    pub(super) fn refuse(&mut self, fault: &Fault) {
+        // A client that is refused has no will.
+        self.tell_disconnect(false);
+        let code = match fault.code {
+            Code::MALFORMED | Code::PROTOCOL_ERROR | Code::INVALID_TOPIC if self.client.version < Version::V5 => return,
+            Code::CONNECT_TIME_EXCEEDED => Code::NOT_AUTHORIZED,
+            Code::SHUTTING_DOWN | Code::KEEP_ALIVE_TIMEOUT | Code::TAKEN_OVER | Code::ADMINISTRATIVE_ACTION => {
+                Code::UNAVAILABLE
+            }
+            code => code,
+        };
+        let connack = Packet::ConnAck { is_present: false, code, properties: self.reason(fault) };
+        // The limit is 0 if CONNECT could not be read.
+        if !(1..connack.encoded_len(self.client.version)).contains(&(self.client.packet_size_max as usize)) {
+            self.send(&connack);
+        }
+    }
+
+    pub(super) fn on_disconnect(&mut self, code: Code, properties: &Properties) -> Result<(), Fault> {
+        let expiry_s = properties.session_expiry_s.unwrap_or(self.client.expiry_s);
+        if expiry_s > 0 && self.client.expiry_s == 0 {
+            return Err(protocol_error("DISCONNECT has a Session Expiry Interval, and CONNECT had none"));
+        }
+        let expiry_s = expiry_s.min(self.settings().session_expiry_max_s);
+        if std::mem::replace(&mut self.client.expiry_s, expiry_s) != expiry_s || self.client.will.is_some() {
+            self.tell_disconnect(code != Code::SUCCESS);
+        }
+        self.close();
+        Ok(())
+    }
+
+    /// Cancels the will if its user has lost the permission for it since CONNECT, or was deleted.
+    pub(super) fn check_will(&mut self) {
+        let (Some(key), exchange) = (self.client.will.take(), self.settings().exchange.clone()) else { return };
+        let checked = self.session.check(Need::Publish(&exchange, Some(&key)));
+        if checked.is_err_and(|refusal| refusal.reason == Reason::AccessRefused) {
+            self.tell_disconnect(false);
+        }
+    }
+
+    /// The store applies this before it hears of the session's end.
+    fn tell_disconnect(&mut self, keeps_will: bool) {
+        let request = Question::Disconnect(mqtt::Disconnect { keeps_will, expiry_s: self.client.expiry_s });
+        if self.store > 0 {
+            self.notify_store(request);
+        }
+    }
+}

@@ -1,0 +1,92 @@
+//! Moving a vhost in from another broker: what is decided ([`driver`]), and what speaks AMQP to that broker.
+//!
+//! [`warren_machines::metadata::migration`] has the record and its stages. `warren_admin` performs the decisions.
+
+use serde_json::json;
+use warren_client::Connection;
+use warren_codec::uri::Uri;
+use warren_machines::metadata::Parameter;
+use warren_machines::metadata::migration::{Account, Source};
+use warren_model::name::{VhostName, percent_encode};
+use warren_proto::tls::Settings;
+
+pub use self::copier::Copier;
+pub use self::probe::{Counted, Probe};
+pub use self::relay::Relays;
+use crate::definition::SHOVEL;
+pub use crate::remote::connect;
+use crate::remote::{client_properties, dial_as};
+
+mod copier;
+pub mod driver;
+mod frames;
+mod probe;
+mod relay;
+
+/// The property by which the source tells a relayed client from others. Its value is the client's address.
+pub const RELAYED: &str = "warren_relay";
+/// How long one of the source's nodes has to accept a connection, before the next is tried.
+const CONNECT_MS: u64 = 3_000;
+
+/// A user of the source, and the password.
+pub type Login<'a> = (&'a str, &'a str);
+
+/// The name of the shovel that moves what the switch has left in this queue.
+pub fn shovel_name(queue: &str) -> String {
+    format!("migrate:{}", &queue[..queue.floor_char_boundary(240)])
+}
+
+/// That shovel. It deletes itself once the backlog has moved, unless more messages may come.
+pub fn shovel(
+    source: &Source,
+    login: Login<'_>,
+    (vhost, queue): (&VhostName, &str),
+    account: &Account,
+    is_stream: bool,
+) -> Parameter {
+    let mut value = json!({
+        "src-uri": uris(source, login, vhost),
+        "src-queue": queue,
+        "src-predeclared": true,
+        "src-delete-after": if is_stream || account.way.is_collected() { "never" } else { "queue-length" },
+        "dest-protocol": "local",
+        "dest-uri": format!("amqp:///{}", percent_encode(vhost)),
+        "dest-queue": queue,
+    });
+    if is_stream {
+        let offset = if account.moved.count == 0 { json!("first") } else { json!(account.moved.mark) };
+        value["src-consumer-args"] = json!({"x-stream-offset": offset});
+    }
+    let (vhost, component, name) = (vhost.clone(), SHOVEL.to_owned(), shovel_name(queue));
+    Parameter { vhost, component, name, value: value.to_string(), ..Parameter::default() }
+}
+
+/// The URIs with which a user opens the vhost at the source.
+fn uris(source: &Source, (user, password): Login<'_>, vhost: &str) -> Vec<String> {
+    let [user, password, vhost] = [user, password, vhost].map(percent_encode);
+    let with_login = |uri: &String| {
+        let (place, query) = uri.split_once('?').unwrap_or((uri, ""));
+        let place = place.replacen("://", &format!("://{user}:{password}@"), 1);
+        format!("{place}/{vhost}?connection_timeout={CONNECT_MS}&{query}")
+    };
+    source.amqp.iter().map(with_login).collect()
+}
+
+fn parsed_uris(source: &Source, login: Login<'_>, vhost: &str) -> Vec<Uri> {
+    uris(source, login, vhost).iter().filter_map(|uri| Uri::parse(uri, "").ok()).collect()
+}
+
+/// Opens the vhost as the source's administrator, on the first of its nodes that answers.
+pub async fn open(source: &Source, password: &str, vhost: &str, tls: &Settings) -> Result<Connection, String> {
+    let mut properties = client_properties("Migration to Warren");
+    // If the source's address leads to this cluster, its relay refuses the connection.
+    properties.insert(RELAYED, "");
+    let mut failure = "the source has no port for AMQP 0-9-1".to_owned();
+    for uri in parsed_uris(source, (&source.user, password), vhost) {
+        match dial_as(&uri, tls, properties.clone()).await {
+            Ok(connection) => return Ok(connection),
+            Err(error) => failure = format!("{}: {}", uri.shown, error.text),
+        }
+    }
+    Err(failure)
+}

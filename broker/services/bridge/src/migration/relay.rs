@@ -1,0 +1,196 @@
+//! Relays clients to the source of their vhost: logs in as the client, and then does the IO for [`Frames`].
+
+use std::pin::{Pin, pin};
+use std::time::Duration;
+
+use bytes::{Bytes, BytesMut};
+use rand::seq::SliceRandom as _;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep, sleep_until};
+use warren_client::{Connection, Tuning};
+use warren_codec::amqp091::{Method, ReplyCode, Table, Value};
+use warren_machines::metadata::View;
+use warren_machines::metadata::migration::Stage;
+use warren_model::output::Output;
+use warren_net::connection::relay::{self, Relay, Socket};
+use warren_proto::tls::Settings;
+use warren_session::session::describe::ConnectionInfo;
+use warren_session::session::{Reason, Refusal};
+
+use super::frames::{CLOSE_STEP_MS, End, Frames, Phase};
+use super::{RELAYED, parsed_uris};
+use crate::remote::{FRAME_MAX, dial_as};
+
+/// An end is not read while so many bytes wait for the other.
+const OUTPUT_BYTES_MAX: usize = 64 << 10;
+/// The least room for a read. Buffers grow with the frames that they get.
+const READ_BYTES: usize = 4 << 10;
+/// How long an end may take to read the rest of its output.
+const LINGER: Duration = Duration::from_secs(10);
+
+/// The pause between the attempts for a client whose permission is being put back.
+const RETRY_PAUSE: Duration = Duration::from_millis(500);
+
+/// The relayed connections of a node. Clones share them.
+#[derive(Clone)]
+pub struct Relays {
+    view: View,
+    tls: Settings,
+    stages_tx: watch::Sender<()>,
+}
+
+impl Relay for Relays {
+    fn dial(
+        &self,
+        client: ConnectionInfo,
+        password: Option<Bytes>,
+    ) -> Pin<Box<dyn Future<Output = Result<relay::Dialed, Refusal>>>> {
+        let relays = self.clone();
+        Box::pin(async move {
+            let source = relays.log_in(&client, password).await;
+            if source.is_err() && matches!(relays.view.catalog().stage(&client.vhost), Stage::Unlocking { .. }) {
+                sleep(RETRY_PAUSE).await;
+            }
+            let (source, vhost) = (source?, client.vhost);
+            let start: relay::Dialed = Box::new(move |socket, input, stop_rx| {
+                let stop = async move {
+                    let mut stages = relays.stages_tx.subscribe();
+                    tokio::select! {
+                        reason = stop_rx => reason.unwrap_or_default(),
+                        _ = stages.wait_for(|()| relays.view.catalog().stage(&vhost).is_locked()) => {
+                            format!("vhost '{vhost}' moves to another broker: connect again")
+                        }
+                    }
+                };
+                Box::pin(run(socket, input, source, stop))
+            });
+            Ok(start)
+        })
+    }
+}
+
+impl Relays {
+    /// `tls` is the node's settings for connections to other brokers.
+    pub fn new(view: View, tls: Settings) -> Self {
+        Self { view, tls, stages_tx: watch::Sender::new(()) }
+    }
+
+    /// Closes the connections whose vhosts are no longer relayed.
+    pub fn on_stages_changed(&self) {
+        self.stages_tx.send_replace(());
+    }
+
+    async fn log_in(&self, client: &ConnectionInfo, password: Option<Bytes>) -> Result<Connection, Refusal> {
+        let vhost = &client.vhost;
+        let refusal =
+            |reason, why: &str| Refusal::new(reason, format!("vhost '{vhost}' is still on its old broker, {why}"));
+        let password = password.and_then(|password| String::from_utf8(password.into()).ok());
+        let Some(password) = password.filter(|_| client.protocol_label == "amqp091") else {
+            return Err(refusal(Reason::NoVhostAccess, "and only clients of AMQP 0-9-1 with a password are relayed"));
+        };
+        let mut properties = client.client_properties.clone();
+        if properties.contains(RELAYED) {
+            return Err(refusal(Reason::NoVhostAccess, "whose address leads to a relay"));
+        }
+        properties.insert(RELAYED, client.peer.to_string());
+        let capabilities = properties.get("capabilities").and_then(Value::as_table);
+        let mut capabilities: Table = capabilities.cloned().unwrap_or_default();
+        capabilities.insert("authentication_failure_close", true);
+        properties.insert("capabilities", capabilities);
+        let mut uris = self
+            .view
+            .catalog()
+            .migration(vhost)
+            .map(|record| parsed_uris(&record.source, ("", ""), vhost))
+            .unwrap_or_default();
+        uris.shuffle(&mut rand::rng());
+        for mut uri in uris {
+            (uri.user, uri.password) = (client.user.to_string(), password.clone());
+            // The client must not get in by this node's certificate.
+            uri.query.retain(|(key, _)| key != "auth_mechanism");
+            let (heartbeat, channel_max) = (client.timeout_s.into(), client.channel_max.into());
+            let tuning = [("heartbeat", heartbeat), ("channel_max", channel_max), ("frame_max", client.frame_max)];
+            uri.query.splice(..0, tuning.map(|(key, value)| (key.to_owned(), value.to_string())));
+            match dial_as(&uri, &self.tls, properties.clone()).await {
+                Ok(source) if source.tuning.frame_max < client.frame_max.min(FRAME_MAX) => {
+                    return Err(refusal(Reason::Forced, &format!("whose frame_max is {}", source.tuning.frame_max)));
+                }
+                Ok(source) => return Ok(source),
+                Err(error) if error.is(ReplyCode::AccessRefused) || error.is(ReplyCode::NotAllowed) => {
+                    let reason =
+                        if error.is(ReplyCode::NotAllowed) { Reason::NoVhostAccess } else { Reason::AccessRefused };
+                    return Err(Refusal::new(
+                        reason,
+                        error.text.split_once(" - ").map_or(&*error.text, |(_, text)| text),
+                    ));
+                }
+                Err(error) => tracing::warn!(uri = uri.shown, reason = error.text, "a client cannot be relayed"),
+            }
+        }
+        Err(refusal(Reason::Forced, "which does not answer, or breaks off this client's handshake"))
+    }
+}
+
+async fn run(client: Socket, mut from_client: BytesMut, source: Connection, stop: impl Future<Output = String>) {
+    let Tuning { frame_max, heartbeat_s, .. } = source.tuning;
+    let mut from_source = BytesMut::from(source.socket.unparsed());
+    let (mut reader, mut writer) = tokio::io::split(source.socket.stream);
+    let (mut frames, mut stop) = (Frames::default(), pin!(stop));
+    // What is being written. TLS must be given the same bytes until it has taken them.
+    let (mut to_client, mut to_source) = (Output::new(), Bytes::new());
+    let (mut has_client, mut has_source) = (true, true);
+    let (mut phase, mut due) = (Phase::Open, Instant::now());
+    frames.send(End::Client, &Method::ConnectionOpenOk {});
+    loop {
+        frames.receive(End::Client, &mut from_client, frame_max);
+        // RabbitMQ sends properties in one frame, however large they are.
+        frames.receive(End::Source, &mut from_source, FRAME_MAX);
+        let [for_client, for_source] = &mut frames.output;
+        if to_client.is_empty() {
+            to_client.put_slice(&for_client.split());
+        }
+        if to_source.is_empty() {
+            to_source = for_source.split().freeze();
+        }
+        let (reads_source, reads_client) = (for_client.len() < OUTPUT_BYTES_MAX, for_source.len() < OUTPUT_BYTES_MAX);
+        if std::mem::replace(&mut phase, frames.phase) != phase {
+            let is_last = matches!(phase, Phase::ClosingLast(_));
+            due = Instant::now() + if is_last { LINGER } else { Duration::from_millis(CLOSE_STEP_MS) };
+            // The source requeues what the client holds only when its socket is closed.
+            if phase == Phase::ClosingLast(End::Client) {
+                (reader, writer) = tokio::io::split(Box::new(tokio::io::empty()) as _);
+            }
+        }
+        // The end that is left reads the end of its input. Closing its socket could discard what it has not read.
+        match phase {
+            Phase::Closed => return,
+            Phase::ClosingLast(End::Client) if !has_source && to_client.is_empty() => client.shut_down(),
+            Phase::ClosingLast(End::Source) if !has_client && to_source.is_empty() => {
+                drop(tokio::time::timeout_at(due, writer.shutdown()).await);
+            }
+            _ => {}
+        }
+        from_source.reserve(READ_BYTES);
+        // An end that cannot be written to may still have input, and counts as lost once that is read.
+        tokio::select! {
+            read = client.read(&mut from_client), if has_client && reads_client => has_client = matches!(read, Ok(1..)),
+            read = reader.read_buf(&mut from_source), if has_source && reads_source => has_source = matches!(read, Ok(1..)),
+            written = client.write(&mut to_client), if has_client && !to_client.is_empty() => if written.is_err() {
+                to_client.clear();
+                has_client = reads_client;
+            },
+            written = writer.write_buf(&mut to_source), if has_source && !to_source.is_empty() => if written.is_err() {
+                to_source.clear();
+                has_source = reads_source;
+            },
+            reason = &mut stop, if phase == Phase::Open => frames.stop(reason),
+            // A client that neither reads nor writes hides that the source has given it up.
+            () = sleep(2 * Duration::from_secs(heartbeat_s.into())), if !reads_source && heartbeat_s > 0 => return,
+            () = sleep_until(due), if phase != Phase::Open => frames.advance(),
+        }
+        for (end, _) in [(End::Client, has_client), (End::Source, has_source)].into_iter().filter(|(_, has)| !has) {
+            frames.on_lost(end);
+        }
+    }
+}

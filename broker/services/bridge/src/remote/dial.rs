@@ -1,0 +1,156 @@
+//! Connects to another broker and logs in, as the query of its URI says.
+
+use std::time::Duration;
+
+use tokio::net::TcpStream;
+use tokio::time::{Instant, sleep_until, timeout, timeout_at};
+use warren_client::{Connection, Socket, Stream, Tuning, methods};
+use warren_codec::amqp091::{Method, ShortStr, Table};
+use warren_codec::uri::Uri;
+use warren_machines::auth::Principal;
+use warren_proto::tls::Settings;
+
+use super::tls;
+use crate::end::{Error, Result};
+
+/// The largest frames that are accepted, whatever the peer and the URI allow.
+pub(crate) const FRAME_MAX: u32 = 8 << 20;
+
+/// How long a tenant's peer has to greet: the name, TCP, TLS and AMQP take five round trips, of 300 ms around the world,
+/// and a lost packet takes a second. No failure is reported sooner, or its time would tell an open port from a closed one.
+const TENANT_GREETING: Duration = Duration::from_secs(3);
+
+/// The setter of a bridge who is no administrator. Such a user must gain nothing from the node's place in the network.
+#[derive(Clone, Copy)]
+pub(crate) struct Tenant<'a> {
+    pub(crate) principal: &'a Principal,
+    pub(crate) loopback_users: &'a [String],
+}
+
+impl Tenant<'_> {
+    /// Checks the login of a URI that leads to this machine.
+    pub(crate) fn check_local_login(self, user: &str) -> Result<()> {
+        // PLAIN ends the user at a NUL.
+        let user = user.split('\0').next().unwrap_or_default();
+        let is_itself = self.principal.is_local() && user == self.principal.name.as_str();
+        if !is_itself && self.loopback_users.iter().any(|name| name == user) {
+            return Err(Error::new(format!("only an administrator's bridge may log in as '{user}' on this machine")));
+        }
+        Ok(())
+    }
+}
+
+/// The values in a URI's query, or RabbitMQ's defaults.
+pub(crate) struct Options {
+    tuning: Tuning,
+    timeout_ms: u64,
+    /// SASL mechanisms, the preferred one first.
+    mechanisms: Vec<&'static str>,
+}
+
+impl Options {
+    /// Fails if a known key has an invalid value.
+    pub(crate) fn of(uri: &Uri) -> Result<Self, String> {
+        let number = |key: &str, default: i64| {
+            let given = uri.option(key).map_or(Ok(default), str::parse).map(|given| given.max(0).unsigned_abs());
+            given.map_err(|_| format!("{key} is not a number in its range"))
+        };
+        let mechanism = |name: &String| {
+            let name = name.strip_prefix("amqp_auth_mechanisms:").unwrap_or(name);
+            let known = ["PLAIN", "AMQPLAIN", "EXTERNAL"].into_iter().find(|known| known.eq_ignore_ascii_case(name));
+            known.ok_or("auth_mechanism is not plain, amqplain or external")
+        };
+        // RabbitMQ's demonstration mechanism proves the same password as the default ones.
+        let named = uri.query.iter().filter(|(key, name)| key == "auth_mechanism" && !name.ends_with("crdemo"));
+        let named: Vec<_> = named.map(|(_, name)| mechanism(name)).collect::<Result<_, _>>()?;
+        if uri.is_tls {
+            tls::settings(uri, Settings::default())?;
+        }
+        let heartbeat_s = number("heartbeat", 10)?.try_into().unwrap_or(u16::MAX);
+        let timeout_ms = number("connection_timeout", 60_000)?;
+        let channel_max = number("channel_max", 0)?.try_into().unwrap_or(0);
+        let frame_max = number("frame_max", 0)?.try_into().ok().filter(|max| (1..FRAME_MAX).contains(max));
+        let tuning = Tuning { channel_max, frame_max: frame_max.unwrap_or(FRAME_MAX), heartbeat_s };
+        Ok(Self { tuning, timeout_ms, mechanisms: if named.is_empty() { vec!["PLAIN", "AMQPLAIN"] } else { named } })
+    }
+
+    async fn in_time(&self, dialed: impl Future<Output = Result<Connection>>) -> Result<Connection> {
+        let late = |_| Error::new(format!("no answer within {} ms", self.timeout_ms));
+        timeout(Duration::from_millis(self.timeout_ms), dialed).await.map_err(late)?
+    }
+}
+
+/// Opens a socket to the URI's host, with TLS if the URI asks for it.
+pub async fn connect(uri: &Uri, tls: &Settings) -> Result<Box<dyn Stream>, String> {
+    let connected = async { secure(uri, tls, TcpStream::connect((uri.host.as_str(), uri.port)).await?).await };
+    connected.await.map_err(|error| error.text)
+}
+
+async fn secure(uri: &Uri, tls: &Settings, socket: TcpStream) -> Result<Box<dyn Stream>> {
+    socket.set_nodelay(true)?;
+    Ok(if uri.is_tls { Box::new(tls::connect(uri, tls, socket).await?) } else { Box::new(socket) })
+}
+
+/// Logs in with these client properties, at an address that an administrator has chosen.
+pub(crate) async fn dial_as(uri: &Uri, tls: &Settings, properties: Table) -> Result<Connection> {
+    let options = Options::of(uri).map_err(Error::new)?;
+    options.in_time(async { Greeted::connect(uri, tls).await?.log_in(uri, &options, properties).await }).await
+}
+
+/// Connects and logs in. The peer lists the connection under `name`.
+pub(crate) async fn dial(uri: &Uri, tls: &Settings, name: &str, tenant: Option<Tenant<'_>>) -> Result<Connection> {
+    let Some(tenant) = tenant else { return dial_as(uri, tls, client_properties(name)).await };
+    let options = Options::of(uri).map_err(Error::new)?;
+    // Only an administrator can have named a file.
+    if options.mechanisms.contains(&"EXTERNAL") && uri.option("certfile").is_none() {
+        return Err(Error::new("only an administrator's bridge may log in with the node's certificate"));
+    }
+    let deadline = Instant::now() + TENANT_GREETING;
+    let connect = async {
+        let greeted = timeout_at(deadline, Greeted::connect(uri, tls)).await.map_err(Error::from).flatten();
+        let greeted = greeted.map_err(|error| {
+            tracing::debug!(bridge = name, uri = uri.shown, reason = error.text, "a tenant's bridge finds no broker");
+            Error::new("no AMQP 0-9-1 broker answers; only an administrator's bridge shows why")
+        })?;
+        if greeted.is_this_machine {
+            tenant.check_local_login(&uri.user)?;
+        }
+        options.in_time(greeted.log_in(uri, &options, client_properties(name))).await
+    };
+    let dialed = connect.await;
+    if dialed.is_err() {
+        sleep_until(deadline).await;
+    }
+    dialed
+}
+
+/// A connection whose peer has sent `connection.start`.
+struct Greeted {
+    connection: Connection,
+    /// By the socket's addresses, so that no spelling of the host matters.
+    is_this_machine: bool,
+}
+
+impl Greeted {
+    async fn connect(uri: &Uri, tls: &Settings) -> Result<Self> {
+        let socket = TcpStream::connect((uri.host.as_str(), uri.port)).await?;
+        let (own, peer) = (socket.local_addr()?.ip().to_canonical(), socket.peer_addr()?.ip().to_canonical());
+        let socket = Socket::new(secure(uri, tls, socket).await?, uri.address());
+        let mut connection = Connection::new(socket, FRAME_MAX, Duration::MAX);
+        connection.greet().await.map_err(Error::of_handshake)?;
+        Ok(Self { connection, is_this_machine: own.is_loopback() || own == peer })
+    }
+
+    async fn log_in(self, uri: &Uri, options: &Options, properties: Table) -> Result<Connection> {
+        let mut connection = self.connection;
+        connection.log_in(uri, &options.mechanisms, properties, options.tuning).await.map_err(Error::of_handshake)?;
+        let virtual_host = ShortStr::new(&uri.vhost)?;
+        connection.call(&Method::ConnectionOpen { virtual_host }).await.map_err(Error::of_handshake)?;
+        Ok(connection)
+    }
+}
+
+pub(crate) fn client_properties(name: &str) -> Table {
+    let capabilities = ["authentication_failure_close", "basic.nack", "connection.blocked", "consumer_cancel_notify"];
+    methods::client_properties("Warren", Some(name), &capabilities)
+}

@@ -1,0 +1,68 @@
+//! What a bridge tells operators.
+
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use serde::{Deserialize, Serialize};
+use warren_directory::clock;
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum State {
+    #[default]
+    Starting,
+    Running,
+    /// The destination is blocked by an alarm, or refuses messages.
+    Blocked,
+    /// The last attempt has failed, or the bridge does not run at all.
+    Failed,
+}
+
+/// The status of a bridge on the node that runs it. The counters start at 0 there.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct Status {
+    /// See [`Bridge::key`](crate::definition::Bridge::key).
+    pub key: String,
+    pub state: State,
+    /// Why the bridge is blocked or has failed, in the peer's words if there are any.
+    pub reason: String,
+    /// What is doubtful about a bridge that works; empty: nothing.
+    pub warning: String,
+    /// When `state` last changed, in milliseconds since 1970.
+    pub changed_at_ms: u64,
+    /// The URIs that were last connected, without secrets; empty before that.
+    pub source_uri: String,
+    pub destination_uri: String,
+    /// Messages that the destination has confirmed, including the unroutable ones.
+    pub forwarded: u64,
+    /// Messages that the destination's exchange has dropped.
+    pub unroutable: u64,
+    /// Messages that were taken from the source and are not confirmed yet.
+    pub unconfirmed: u64,
+    pub oldest_unconfirmed_ms: u64,
+    /// The ready messages of the source queue, at most five seconds ago, or a minute while nothing changes.
+    pub backlog: Option<u64>,
+    pub reconnects: u64,
+    /// The messages that a shovel still has to move before it deletes itself.
+    pub remaining: Option<u64>,
+}
+
+/// A status that its bridge writes and other threads read.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Report(Arc<Mutex<Status>>);
+
+impl Report {
+    pub(crate) fn status(&self) -> MutexGuard<'_, Status> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns whether the state or the reason has changed.
+    pub(crate) fn enter(&self, state: State, reason: &str) -> bool {
+        let mut status = self.status();
+        if status.state != state || status.changed_at_ms == 0 {
+            status.changed_at_ms = clock::wall_ms();
+        } else if status.reason == reason {
+            return false;
+        }
+        (status.state, status.reason) = (state, reason.to_owned());
+        true
+    }
+}

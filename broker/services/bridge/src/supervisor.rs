@@ -1,0 +1,207 @@
+//! The shell of [`Ownership`]: runs the bridges that belong to this node, on a thread of their own.
+
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::{Rc, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use actix_rt::Arbiter;
+use tokio::sync::{Notify, watch};
+use tokio::time::{Instant, sleep, timeout};
+use warren_directory::clock;
+use warren_directory::contain::contain_future;
+use warren_directory::files::Sockets;
+use warren_machines::metadata::{Catalog, NodeIncarnation};
+use warren_session::session::host::Shared;
+
+use crate::ownership::{Effect, Facts, Ownership};
+use crate::port::{Error, Result};
+use crate::run::{self, Run};
+use crate::status::{Report, Status};
+
+/// How often the supervisor looks for changes in the metadata and the cluster. The bridges themselves have no tick.
+const TICK: Duration = Duration::from_millis(100);
+
+/// The handle to a node's bridges. Clones share their state.
+#[derive(Clone, Default)]
+pub struct Bridges(Arc<Mutex<Board>>);
+
+/// What the supervisor shares with other threads.
+#[derive(Default)]
+struct Board {
+    /// The bridges that run here, by their numbers.
+    reports: BTreeMap<u64, Report>,
+    restarts: BTreeSet<String>,
+    is_stopping: bool,
+    has_claims: bool,
+}
+
+impl Bridges {
+    fn board(&self) -> MutexGuard<'_, Board> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Starts the supervisor. `is_predeclared` is the default for the shovels' queues.
+    pub fn start(&self, shared: Arc<Shared>, is_predeclared: bool, tls: warren_proto::tls::Settings) {
+        let bridges = self.clone();
+        Arbiter::new().spawn_fn(move || {
+            let context = Rc::new(Context {
+                shared,
+                sockets: RefCell::default(),
+                sockets_max: Sockets::of_process().bridges,
+                is_predeclared,
+                wake: Notify::new(),
+                decided: Notify::new(),
+                routing_version: watch::Sender::new(0),
+                tls,
+            });
+            actix_rt::spawn(bridges.supervise(context));
+        });
+    }
+
+    /// Stops all bridges for good, and waits for a limited time until they have given back their messages.
+    pub async fn stop(&self, within: Duration) {
+        self.board().is_stopping = true;
+        let stopped = async {
+            while !self.board().reports.is_empty() {
+                sleep(TICK / 4).await;
+            }
+        };
+        drop(timeout(within, stopped).await);
+        // Without a majority no claim can be released. The others take them anyway once this node is gone.
+        let released = async {
+            while self.board().has_claims {
+                sleep(TICK / 4).await;
+            }
+        };
+        drop(timeout(2 * TICK, released).await);
+    }
+
+    /// The statuses of the bridges that belong to this node.
+    pub fn statuses(&self) -> Vec<Status> {
+        self.board().reports.values().map(|report| report.status().clone()).collect()
+    }
+
+    /// Restarts the bridge with this key, if it belongs to this node.
+    pub fn restart(&self, key: &str) {
+        let mut board = self.board();
+        if board.reports.values().any(|report| report.status().key == key) {
+            board.restarts.insert(key.to_owned());
+        }
+    }
+
+    async fn supervise(self, context: Rc<Context>) {
+        let Shared { directory, metadata, .. } = &*context.shared;
+        let mut ownership =
+            Ownership::new(NodeIncarnation { node: directory.node(), incarnation: directory.incarnation() });
+        let (mut stops, ended) = (BTreeMap::new(), Rc::new(RefCell::new(Vec::new())));
+        loop {
+            let (began, now_ms) = (Instant::now(), clock::now_ms());
+            for number in ended.take() {
+                ownership.on_ended(number);
+                stops.remove(&number);
+                self.board().reports.remove(&number);
+            }
+            std::mem::take(&mut self.board().restarts).iter().for_each(|key| ownership.restart(key));
+            let is_retiring = self.board().is_stopping || metadata.is_stalled(now_ms);
+            let leads = &|group| directory.leads(group);
+            let facts =
+                Facts { now_ms, catalog: context.catalog(), reachable: directory.reachable(), leads, is_retiring };
+            for effect in ownership.decide(&facts) {
+                match effect {
+                    Effect::Submit(change) => context.spawn(metadata.ask(*change), || {}),
+                    Effect::Start(assignment) => {
+                        let (number, (stop, stop_rx), ended) =
+                            (assignment.owner.bridge, watch::channel(None), Rc::clone(&ended));
+                        let run = Run::new(Rc::clone(&context), *assignment, stop_rx);
+                        stops.insert(number, stop);
+                        self.board().reports.insert(number, run.report.clone());
+                        context.spawn(run.run(), move || ended.borrow_mut().push(number));
+                    }
+                    Effect::Stop(number, stop) => {
+                        if let Some(stop_tx) = stops.get(&number) {
+                            stop_tx.send_replace(Some(stop));
+                        }
+                    }
+                    Effect::CleanUp(number, bridge, successor) => {
+                        let (clean_up, ended) =
+                            (run::clean_up(Rc::clone(&context), *bridge, successor), Rc::clone(&ended));
+                        context.spawn(clean_up, move || ended.borrow_mut().push(number));
+                    }
+                }
+            }
+            self.board().has_claims = ownership.has_claims();
+            let version = facts.catalog.routing_version();
+            context.routing_version.send_if_modified(|known| std::mem::replace(known, version) != version);
+            context.decided.notify_waiters();
+            let busy = began.elapsed();
+            if timeout(TICK, context.wake.notified()).await.is_ok() {
+                // However many bridges start at once, most of the thread's time is left to them.
+                sleep(TICK.min(4 * busy)).await;
+            }
+        }
+    }
+}
+
+/// Held for each connection to another broker.
+pub(crate) type SocketPermit = Rc<()>;
+
+/// What the bridges of a node use of it.
+pub(crate) struct Context {
+    pub(crate) shared: Arc<Shared>,
+    /// The permits that each vhost holds.
+    sockets: RefCell<BTreeMap<String, Weak<()>>>,
+    sockets_max: usize,
+    /// Makes the supervisor decide before its next tick.
+    wake: Notify,
+    decided: Notify,
+    /// Changes when bindings may have changed.
+    pub(crate) routing_version: watch::Sender<u64>,
+    pub(crate) is_predeclared: bool,
+    /// For connections to other brokers, unless their URIs say otherwise.
+    pub(crate) tls: warren_proto::tls::Settings,
+}
+
+impl Context {
+    pub(crate) fn catalog(&self) -> Arc<Catalog> {
+        self.shared.metadata.view().catalog()
+    }
+
+    pub(crate) fn cluster_name(&self) -> String {
+        let named = self.catalog().cluster_name();
+        named.unwrap_or_else(|| self.shared.limits.cluster_name.clone())
+    }
+
+    /// A vhost leaves an eighth of what it holds to the others.
+    pub(crate) fn socket_permit(&self, vhost: &str) -> Result<SocketPermit> {
+        let mut sockets = self.sockets.borrow_mut();
+        sockets.retain(|_, held| held.strong_count() > 0);
+        let taken: usize = sockets.values().map(Weak::strong_count).sum();
+        let held = sockets.entry(vhost.to_owned()).or_default();
+        if taken + held.strong_count() / 8 >= self.sockets_max {
+            return Err(Error::new("this node's limit of open files allows no more connections"));
+        }
+        let permit = held.upgrade().unwrap_or_default();
+        *held = Rc::downgrade(&permit);
+        Ok(permit)
+    }
+
+    /// Waits until the supervisor has seen the present metadata.
+    pub(crate) async fn next_decision(&self) {
+        self.wake.notify_one();
+        self.decided.notified().await;
+    }
+
+    /// Runs a task, and then `after` and the supervisor.
+    fn spawn(self: &Rc<Self>, task: impl Future + 'static, after: impl FnOnce() + 'static) {
+        let (context, task) = (Rc::clone(self), Box::pin(task));
+        actix_rt::spawn(async move {
+            if let Err(panic) = contain_future(task).await {
+                tracing::error!(%panic, "a bridge's task has crashed");
+            }
+            after();
+            context.wake.notify_one();
+        });
+    }
+}

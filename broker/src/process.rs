@@ -1,8 +1,8 @@
 //! What reaches the node's process from outside: signals, and the switches of tests.
 
-/// The value of a variable with which tests make a node misbehave. The shipped program has no such switches.
+/// The value of a variable with which tests make a node misbehave. A release build has no such switches.
 pub(crate) fn test_switch(variable: &str) -> Option<String> {
-    std::env::var(variable).ok().filter(|_| cfg!(feature = "test-switches"))
+    std::env::var(variable).ok().filter(|_| cfg!(debug_assertions))
 }
 
 /// Waits for SIGTERM or SIGINT.

@@ -38,17 +38,10 @@ pub mod transport {
 pub mod queue {
     #![allow(clippy::all, clippy::allow_attributes_without_reason, unreachable_pub, reason = "generated code")]
     include!(concat!(env!("OUT_DIR"), "/warren.queue.rs"));
-}
 
-/// Generated from `schema/mqtt.proto`: what MQTT connections ask of queues.
-pub mod mqtt {
-    #![allow(clippy::all, clippy::allow_attributes_without_reason, unreachable_pub, reason = "generated code")]
-    include!(concat!(env!("OUT_DIR"), "/warren.mqtt.rs"));
-
-    impl From<Status> for answer::Kind {
-        fn from(status: Status) -> Self {
-            Self::Status(status.into())
-        }
+    impl BridgeOwner {
+        /// The consumer of a client that resumes its deliveries fences its predecessor as a bridge's does, under this number.
+        pub const CLIENT: u64 = 0;
     }
 }
 
@@ -76,7 +69,7 @@ pub mod backup {
                 Role::Queue => "queue",
                 Role::Delays => "delayed exchange",
                 Role::History => "history exchange",
-                Role::Store => "MQTT store",
+                Role::Store => "store",
             };
             write!(f, "{what} '{}' in vhost '{}'", self.name, self.vhost)
         }

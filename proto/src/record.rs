@@ -13,7 +13,7 @@
 //!                        exchange:shortstr routing_key:shortstr properties_len:u32 properties body
 //! broadcast payload    = number:u64 publish-payload
 //! restore payload      = len:u32 queue.Restore publish-payload
-//! MQTT payload         = len:u32 mqtt.Request [publish-payload]
+//! call payload         = len:u32 request [publish-payload]
 //! settle payload       = outcome:u8 (first:u64 len:u32)*
 //! events               = group:u64 recovery_epoch:u64 term:u64 applied:u64 credit:u32
 //!                        refused:u32 (first:u64 len:u32)*  replies:u32 (seq:u64 len:u32 queue.Reply)*
@@ -32,7 +32,7 @@ use bytes::{Buf, Bytes, BytesMut};
 use prost::Message as _;
 
 use crate::buffer::Append;
-use crate::{mqtt, queue};
+use crate::queue;
 
 /// A client's connection to one node. Never reused: `incarnation` tells apart the connections of earlier processes of
 /// that node.
@@ -102,7 +102,7 @@ const KIND_GRANT: u8 = 14;
 const KIND_MODIFY: u8 = 15;
 const KIND_RESTORE: u8 = 16;
 const KIND_READ: u8 = 17;
-const KIND_MQTT: u8 = 18;
+const KIND_CALL: u8 = 18;
 const KIND_BROADCAST: u8 = 19;
 const KIND_SESSION_DOWN: u8 = 20;
 const KIND_NODE_DOWN: u8 = 21;
@@ -116,6 +116,8 @@ const KIND_END_HANDOVER: u8 = 28;
 const KIND_MESSAGES_LOST: u8 = 29;
 const KIND_CHANGE_CUT: u8 = 30;
 const KIND_PARTS_LOST: u8 = 31;
+const KIND_RECEIPTS: u8 = 32;
+const KIND_ROOM: u8 = 33;
 
 /// How a consumer's session settles messages that were delivered to it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -197,7 +199,7 @@ pub struct Origin {
 impl Origin {
     /// This bit of `group` keeps the numbers of a queue's messages apart from those of its dead letters.
     pub const FORWARDED: u64 = 1 << 63;
-    /// This bit of `group` marks an MQTT store, whose dead letters are wills and publishes that are confirmed already.
+    /// This bit of `group` marks a protocol's store, whose dead letters are messages that are confirmed already.
     pub const STORE: u64 = 1 << 62;
     /// This bit of `group` marks a dead letter that is sent again if it is refused.
     pub const RETRIED: u64 = 1 << 61;
@@ -427,15 +429,19 @@ pub enum Command<'a> {
         /// What the queue knew about the message.
         state: queue::Restore,
     },
-    /// A request of an MQTT connection.
-    Mqtt {
+    /// A request to a protocol's own machine.
+    Call {
         /// Where the publish payload starts, as in [`Command::Publish`].
         offset: u32,
         /// The publish payload; empty if the request has no message.
         payload: &'a [u8],
-        /// What is asked.
-        request: mqtt::request::Kind,
+        /// What is asked, in the protocol's encoding.
+        request: &'a [u8],
     },
+    /// A client has come so far with deliveries that it takes in two steps.
+    Receipts(queue::Receipts),
+    /// Asks whether the queue's length limits have room for a body of this size.
+    Room(u32),
     /// A consumer's session settles messages.
     Settle {
         /// Whether the messages are acknowledged, discarded or requeued.
@@ -666,13 +672,13 @@ impl<'a> Commands<'a> {
                     state: queue::Restore::decode(state).map_err(invalid("restore"))?,
                 }
             }
-            KIND_MQTT => {
-                let request = mqtt::Request::decode(take_long(&mut payload, "request")?).ok().and_then(|it| it.kind);
-                Command::Mqtt {
+            KIND_CALL => {
+                let request = take_long(&mut payload, "request")?;
+                Command::Call {
                     offset: u32::try_from(self.offset - payload.len())
                         .map_err(|_| Error::Invalid("entry over 4 GiB"))?,
                     payload,
-                    request: request.ok_or(Error::Invalid("request"))?,
+                    request,
                 }
             }
             KIND_SETTLE => {
@@ -683,6 +689,8 @@ impl<'a> Commands<'a> {
             KIND_ATTACH => Command::Attach(queue::Attach::decode(payload).map_err(invalid("attach"))?),
             KIND_CANCEL => Command::Cancel(queue::Cancel::decode(payload).map_err(invalid("cancel"))?),
             KIND_GET => Command::Get(queue::Get::decode(payload).map_err(invalid("get"))?),
+            KIND_RECEIPTS => Command::Receipts(queue::Receipts::decode(payload).map_err(invalid("receipts"))?),
+            KIND_ROOM => Command::Room(take_u32(&mut payload, "size")?),
             KIND_PURGE => Command::Purge,
             KIND_STAT => Command::Stat,
             KIND_READ => Command::Read(queue::Read::decode(payload).map_err(invalid("read"))?),

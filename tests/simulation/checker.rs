@@ -7,8 +7,8 @@ use rustc_hash::FxHasher;
 use warren_cluster::GroupId;
 use warren_cluster::group::{GroupCore, Role};
 use warren_cluster::machine::Machine;
+use warren_machines::base::{AnyMachine, MessageMachine};
 use warren_machines::metadata::Catalog;
-use warren_machines::queue::machine::QueueMachine;
 use warren_proto::record::{Events, SessionId};
 use warren_replicas::queue::replica::QueueReplica;
 
@@ -435,10 +435,13 @@ impl Checker {
         let (group, core) = (replica.queue().group, replica.core());
         let destroyed = self.destroyed.as_ref().is_some_and(|destroyed| destroyed.group == group);
         // A forced recovery also takes the last copy of an entry away.
-        if core.machine().losses().entries > u64::from(destroyed) && core.recovery_epoch() == 0 {
+        if core.machine().base().losses.entries > u64::from(destroyed) && core.recovery_epoch() == 0 {
             self.fail(format!("node {node}, group {group}: an entry with an intact copy was given up"));
         }
-        if destroyed && core.machine().salvage_since().is_some() && !std::mem::replace(&mut self.has_salvaged, true) {
+        if destroyed
+            && core.machine().base().salvage_since.is_some()
+            && !std::mem::replace(&mut self.has_salvaged, true)
+        {
             // The log is applied again without the lost entry, which gives other states than before.
             self.states.retain(|(of, ..), _| *of != group);
         }
@@ -458,12 +461,12 @@ impl Checker {
                 "node {node}, group {group}: follows node {leader}, which a forced recovery has abandoned"
             ));
         }
-        self.machine(node, group, status.applied, core.machine());
+        self.machine(node, group, status.applied, &**core.machine());
         self.group(node, group, core);
     }
 
     /// Checks the machine of a replica or a transient queue after a step.
-    pub(crate) fn machine(&mut self, node: u64, group: GroupId, applied: u64, machine: &QueueMachine) {
+    pub(crate) fn machine(&mut self, node: u64, group: GroupId, applied: u64, machine: &dyn MessageMachine) {
         let stats = machine.stats();
         self.ledger.note_queue(group, applied, stats);
         if !machine.balance().adds_up() {
@@ -529,9 +532,9 @@ impl Checker {
         }
     }
 
-    pub(crate) fn round_trip(&mut self, group: GroupId, machine: &QueueMachine) {
+    pub(crate) fn round_trip(&mut self, group: GroupId, machine: &AnyMachine) {
         let chunks = machine.snapshot();
-        match QueueMachine::restore(machine.declared().clone(), &chunks) {
+        match machine.restored(&chunks) {
             Ok(restored) => {
                 if restored.snapshot() != chunks {
                     self.fail(format!("group {group}: the state read back from a snapshot is another"));

@@ -11,8 +11,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use warren_cluster::GroupId;
+use warren_machines::base::Stats;
 use warren_machines::metadata::{Catalog, Destination, Lease, Queue};
-use warren_machines::queue::machine::Stats;
 use warren_proto::record::Exit as Counter;
 
 use super::checker::MessageId;

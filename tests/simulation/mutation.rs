@@ -8,8 +8,8 @@ use warren_cluster::log::bodies::Change;
 use warren_cluster::machine::Meta;
 use warren_codec::amqp091::Method;
 use warren_directory::directory::Inbound;
+use warren_machines::base::AnyMachine;
 use warren_machines::metadata::{self, GROUP};
-use warren_machines::queue::machine::{Config, QueueMachine};
 use warren_mqtt::codec::{Code, Packet, Qos};
 use warren_proto::record::{
     BATCH_HEADER_LEN, Batch, BatchWriter, Command, Events, Exit, NumberRange, Outcome, SessionId, batches, system,
@@ -366,11 +366,11 @@ impl Mutation {
     }
 
     /// The command with which this mutation removes a queue's dead letters.
-    pub(crate) fn spoil_dead_letters(self, machine: &QueueMachine) -> Option<Bytes> {
+    pub(crate) fn spoil_dead_letters(self, machine: &AnyMachine) -> Option<Bytes> {
         let drops = self == Self::DropsDeadLetters || (self == Self::EndsWithDeadLetters && machine.stats().ended);
         let all =
             || system(&Command::RemoveDeadLetters(Exit::DeadLettered, vec![NumberRange { first: 1, len: u32::MAX }]));
-        (drops && machine.has_dead_letters()).then(all)
+        (drops && machine.base().has_dead_letters()).then(all)
     }
 
     /// Whether this mutation only affects bridges.
@@ -535,14 +535,14 @@ impl Mutation {
     }
 
     /// Applies this mutation to a queue's snapshot state.
-    pub(crate) fn spoil_state(self, config: Config, chunks: &[Bytes]) -> Option<Vec<Bytes>> {
-        let mut machine = QueueMachine::restore(config, chunks).ok()?;
-        let sessions: Vec<_> = machine.sessions().collect();
+    pub(crate) fn spoil_state(self, like: &AnyMachine, chunks: &[Bytes]) -> Option<Vec<Bytes>> {
+        let mut machine = like.restored(chunks).ok()?;
+        let sessions: Vec<_> = machine.base().sessions().collect();
         for session in sessions {
             let entry = match self {
                 Self::ForgetsSessions => system(&Command::SessionDown(session)),
                 Self::DropsHeld => {
-                    let mut batch = BatchWriter::new(session, machine.last_seq(session) + 1);
+                    let mut batch = BatchWriter::new(session, machine.base().last_seq(session) + 1);
                     let all = NumberRange { first: 1, len: u32::MAX };
                     batch.settle(Outcome::Ack, &[all]);
                     batch.finish()

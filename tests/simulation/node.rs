@@ -21,17 +21,17 @@ use warren_directory::directory::{Directory, Inbound, SessionEvent};
 use warren_directory::mailbox::{Mailbox as _, MailboxRef};
 use warren_directory::metadata::MetadataClient;
 use warren_machines::auth::{Algorithm, BackendKind, PasswordHash};
+use warren_machines::client::ChannelId;
 use warren_machines::metadata::{
     AddUser, Bootstrap, Catalog, Change, GROUP, NodeIncarnation, Outcome, Queue, View, recovery_epoch_of,
 };
-use warren_machines::queue::client::ChannelId;
 use warren_proto::node::{AdminForward, AdminRows};
 use warren_proto::record::SessionId;
 use warren_replicas::node::{Forwarded, NodeInbox, Reports};
-use warren_replicas::queue::WakeSchedule;
 use warren_replicas::queue::replica::QueueReplica;
 use warren_replicas::queue::supervisor::{Environment, SupervisedReplica};
 use warren_replicas::queue::transient::{Pool, TransientQueue};
+use warren_replicas::queue::{Kinds, WakeSchedule};
 use warren_replicas::replicas::exchange::ExchangeRoutes;
 use warren_replicas::replicas::metadata::{
     Announcement, Decision, ExchangeStep, MetadataReplica, NO_MAJORITY, PeerEvent, Recovery, Rollout, Setup, Updates,
@@ -398,12 +398,13 @@ impl NodeProcess {
 
     /// Starts a queue's replica, or a transient queue.
     fn begin(&mut self, queue: Arc<Queue>, wall_ms: u64) -> Result<(), Error> {
-        let group = queue.group;
+        let (group, kinds) = (queue.group, Kinds(warren_mqtt::MACHINES.into()));
         if queue.is_transient() {
             // The workload is too small for paging, so no file is created.
             let pool = Arc::new(Pool::new(std::env::temp_dir(), NodeMemory::new(Pool::BUDGET_MAX)));
             let (directory, metadata) = (self.directory.clone(), self.client.clone());
-            let mut transient = TransientQueue::new(queue, directory, metadata, pool, wall_ms);
+            let kind = kinds.of(&queue).expect("the node has all machines");
+            let mut transient = TransientQueue::new(queue, kind, directory, metadata, pool, wall_ms);
             transient.begin(wall_ms);
             self.transients.insert(group, transient);
             return Ok(());
@@ -414,6 +415,7 @@ impl NodeProcess {
             mailbox: Arc::new(self.boxes.slot(Target::Queue(group))),
             io: self.io.clone(),
             options: self.options.clone(),
+            kinds,
         };
         let replica = SupervisedReplica::new(queue, environment);
         self.queues.entry(group).or_insert(replica).begin(wall_ms)
@@ -678,7 +680,10 @@ impl NodeProcess {
             publish_timeout_ms: 10_000,
             members: self.members.clone(),
             // No run reaches this limit, but it is so low that a store often rewrites its messages.
-            mqtt: warren_machines::mqtt_settings::Settings { retained_bytes_max: 1 << 20, ..Default::default() },
+            protocol: Some(Arc::new(warren_mqtt::settings::Settings {
+                retained_bytes_max: 1 << 20,
+                ..Default::default()
+            })),
             ..Limits::default()
         };
         let neighbours = Neighbours { replies: self.directory.replies().clone(), ..Neighbours::default() };

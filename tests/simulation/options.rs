@@ -1,8 +1,8 @@
 //! The parameters of a run, drawn from its seed.
 
 use warren_cluster::NodeId;
+use warren_machines::base::Bounds;
 use warren_machines::metadata::reconciler::Rules;
-use warren_machines::queue::machine::Bounds;
 
 use super::features::QueuePlan;
 use super::mutation::Mutation;

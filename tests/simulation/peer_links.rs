@@ -1,11 +1,10 @@
 //! The simulated network: streams open and break, and envelopes are delivered, lost, delayed or duplicated.
 
-use warren_cluster::NodeId;
-use warren_cluster::liveness;
 use warren_cluster::transport::{
     Envelope, Flow, Inbox as _, OutgoingSnapshot, PeerState, Port, Relation, SnapshotEnd, SnapshotError, SnapshotOffer,
     SnapshotPart, Transport as _,
 };
+use warren_cluster::{NodeId, liveness};
 
 use super::mutation::Mutation;
 use super::world::{BEAT_US, Ended, Event, World};
@@ -167,7 +166,7 @@ impl World {
                 _ => None,
             })
             .collect();
-        match mutation.spoil_state(replica.core().machine().declared().clone(), &chunks) {
+        match mutation.spoil_state(replica.core().machine(), &chunks) {
             Some(spoiled) => parts.extend(spoiled.into_iter().map(|chunk| Ok(SnapshotPart::State(chunk)))),
             None => parts.extend(state),
         }

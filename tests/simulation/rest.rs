@@ -2,8 +2,8 @@
 
 use warren_cluster::NodeId;
 use warren_cluster::log::LogStore as _;
+use warren_machines::base::Stats;
 use warren_machines::metadata::GROUP;
-use warren_machines::queue::machine::Stats;
 use warren_proto::record::{Exit, SessionId};
 use warren_replicas::queue::replica::IDLE_LOG_BYTES_MAX;
 use warren_session::session::Drive as _;
@@ -83,7 +83,7 @@ impl World {
         }
         let machines = self.nodes.values().filter_map(|node| node.process.as_ref());
         let machines = machines.flat_map(|process| process.replicas().map(|(_, replica)| replica.core().machine()));
-        let read_to = machines.filter_map(|machine| machine.stream()).map(|stream| stream.next()).max();
+        let read_to = machines.filter_map(|machine| machine.stats().offsets).map(|(_, next)| next).max();
         for seat in &self.seats {
             let reads = seat.client.purpose == Purpose::Read && Some(seat.client.position) < read_to;
             if !seat.client.is_at_rest()
@@ -119,13 +119,13 @@ impl World {
             }
             for (group, replica) in process.replicas() {
                 let machine = replica.core().machine();
-                for session in machine.sessions().filter(|session| !self.has_session(*session)) {
+                for session in machine.base().sessions().filter(|session| !self.has_session(*session)) {
                     unrest += &format!("group {group} knows {session:?}, which is no more; ");
                 }
                 let mut stats = machine.stats();
                 // Reading removes no message from a stream or an MQTT store. A forced recovery leaves sessions behind.
                 let is_left = self.has_recovered && replica.queue().name.starts_with("mqtt-");
-                if machine.stream().is_some() || machine.store().is_some() || is_left {
+                if stats.offsets.is_some() || replica.queue().name == warren_mqtt::names::STORE || is_left {
                     stats.ready = 0;
                 }
                 let status = replica.core().status();
@@ -143,7 +143,7 @@ impl World {
                 }
                 if !is_drained(&stats) || leads != 1 || status.applied != top {
                     unrest += &format!("node {id} group {group} ({leads} leaders): {status:?} {stats:?}");
-                    for row in machine.consumers() {
+                    for row in machine.base().consumers() {
                         unrest += &format!(" consumer of {:?}: {} unsettled", row.session, row.unsettled);
                     }
                     unrest += "; ";
@@ -195,7 +195,7 @@ impl World {
         let session = server.and_then(|(id, _, key)| self.nodes[&id].process.as_ref()?.sessions.get(&key));
         let id = session.map(|session| session.core.session().id());
         let mut replicas = self.nodes.values().flat_map(|node| &node.process).flat_map(NodeProcess::replicas);
-        replicas.any(|(_, replica)| replica.core().machine().consumers().any(|row| Some(row.session) == id))
+        replicas.any(|(_, replica)| replica.core().machine().base().consumers().any(|row| Some(row.session) == id))
     }
 
     /// Describes the replicas of empty queues that still hold a log.
@@ -204,7 +204,7 @@ impl World {
         for (id, node) in &self.nodes {
             for (group, replica) in node.process.iter().flat_map(NodeProcess::replicas) {
                 let machine = replica.core().machine();
-                let bytes = if machine.stream().is_some() || machine.stats().ready > 0 {
+                let bytes = if machine.stats().offsets.is_some() || machine.stats().ready > 0 {
                     0
                 } else {
                     node.store.log_bytes(group)
@@ -236,7 +236,7 @@ impl World {
                 unrest += &format!("node {id} runs transient queue {group}, which was deleted; ");
             }
             let machine = queue.machine();
-            for session in machine.sessions().filter(|session| !self.has_session(*session)) {
+            for session in machine.base().sessions().filter(|session| !self.has_session(*session)) {
                 unrest += &format!("transient queue {group} knows {session:?}, which has ended; ");
             }
             let stats = machine.stats();

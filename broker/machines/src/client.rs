@@ -31,7 +31,7 @@ use warren_proto::record::{BatchWriter, Command, Events, NumberRange, Outcome, P
 use self::credit::Credit;
 pub use self::stream::Share;
 use self::stream::StreamReader;
-use super::machine::REFUSED_WINDOW;
+use crate::base::REFUSED_WINDOW;
 
 /// The maximum number of batches in flight: sent to the queue and not answered yet.
 const SENT_BATCHES_MAX: usize = 128;
@@ -81,8 +81,8 @@ pub enum RequestKind {
     Use,
     /// Delete the queue.
     Delete,
-    /// A request of an MQTT connection, with a number that the connection has chosen.
-    Mqtt(u8),
+    /// A protocol's call, with a number that the protocol has chosen.
+    Call(u8),
 }
 
 /// Why a publish is not confirmed.
@@ -126,8 +126,8 @@ pub enum QueueNotice {
     Active(u32, bool),
     /// The queue has lost this session, because this node was wrongly counted as dead. The connection must be closed.
     Forgotten,
-    /// The MQTT store wants this session's client id for another connection.
-    Ousted,
+    /// A protocol's machine tells the session something that it has not asked for.
+    Told(Bytes),
 }
 
 /// What to do with a delivery.
@@ -240,7 +240,7 @@ pub struct QueueClient {
     unanswered_allowances: BTreeMap<u32, u64>,
     /// The consumers about whose credit the queue has sent something that is not reported yet.
     unreported: BTreeSet<u32>,
-    /// Whether the queue keeps an MQTT client's id or subscriptions for this session. Then even an idle session has to find
+    /// Whether the queue keeps a client's id or subscriptions for this session. Then even an idle session has to find
     /// out whether the queue has ended it with its node, which a resync does.
     is_registered: bool,
     /// Whether to send a resync request.
@@ -417,7 +417,7 @@ impl QueueClient {
         {
             consumer_state.is_requeuing |= cancel.requeue;
         }
-        self.is_registered |= matches!(asked, RequestKind::Mqtt(_));
+        self.is_registered |= matches!(asked, RequestKind::Call(_));
         let get = if let Command::Get(get) = command { Some(*get) } else { None };
         let seq = self.push_command(now_ms, 0, |batch| batch.push(command));
         self.requests.push_back(PendingRequest { seq, asked, channel, since_ms: now_ms, get });

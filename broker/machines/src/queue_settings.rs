@@ -4,7 +4,6 @@
 //! as JSON, so the names of its fields and variants must not change.
 
 use serde::{Deserialize, Serialize};
-
 use warren_model::name::{ExchangeName, RoutingKey};
 pub use warren_model::queue_type::Kind;
 
@@ -48,9 +47,6 @@ pub struct Arguments {
     pub age_max_ms: Option<u64>,
     /// The size at which a stream starts a new segment; `None`: the default.
     pub segment_bytes: Option<u64>,
-    /// No argument or policy sets it, and a queue with another duty than the default has no policies.
-    #[serde(skip)]
-    pub duty: Duty,
 }
 
 impl Arguments {
@@ -59,18 +55,6 @@ impl Arguments {
     pub fn is_at_least_once(&self) -> bool {
         self.dead_letter_strategy == DeadLetterStrategy::AtLeastOnce && self.overflow == Overflow::RejectPublish
     }
-}
-
-/// What the machine does with messages.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Duty {
-    /// It keeps them for consumers.
-    #[default]
-    Queue,
-    /// It keeps a virtual host's MQTT sessions and retained messages.
-    Store,
-    /// It passes them on at once, to a node's clean MQTT sessions.
-    Inbox,
 }
 
 /// What the queue does when it exceeds a length limit (`x-overflow`).

@@ -32,6 +32,7 @@ mod federation;
 mod hashed;
 mod headers;
 mod jms_topic;
+pub mod patterns;
 mod selector;
 mod targets;
 pub mod term;

@@ -111,7 +111,7 @@ names! {
     QueueName;
     /// A binding's routing key.
     RoutingKey;
-    /// What an MQTT client calls itself, within its vhost.
+    /// What a client calls itself within its vhost, if its protocol has such an id.
     ClientId;
 }
 

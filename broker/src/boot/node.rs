@@ -214,6 +214,7 @@ impl Node {
             skipped_entries: config.cluster.skip_metadata_entries.clone(),
             queue_options: queue_options(config),
             transient_pool: transient_pool(config),
+            kinds: crate::protocols::kinds(),
             ready: ready_tx,
             drains: drains_tx,
             is_cut_off: cut_off_tx,
@@ -223,6 +224,7 @@ impl Node {
         actix::spawn(query_clocks(directory.clone(), transport.clone()));
         let counts = Arc::new(ConnectionCounts::default());
         let parts = Parts {
+            protocols: crate::protocols::for_admin(),
             directory: directory.clone(),
             metadata: metadata.clone(),
             transport,

@@ -11,19 +11,19 @@ use warren_admin::listeners::Suspension;
 use warren_admin::{Admin, actions};
 use warren_cluster::admission::Admission;
 use warren_config::Config;
-use warren_config::listeners::Serves;
+use warren_config::listeners::{Serves, WebSocket};
 use warren_directory::alarms::{ActiveAlarms, Alarms, Changes, Watch};
 use warren_directory::budget::{Budget, NodeMemory};
 use warren_directory::directory::Directory;
 use warren_directory::files::Sockets;
 use warren_directory::reset;
 use warren_directory::stage::{self, Stage};
-use warren_machines::auth::Mechanism;
 use warren_net::connection::registry::Registry;
 use warren_net::connection::{Port, Service, tls, websocket};
 use warren_net::listener::{InternalSessions, Listener};
 use warren_proto::node;
 use warren_proto::node::node_message::Kind;
+use warren_protocol::Ports;
 use warren_replicas::replicas::metadata::NO_MAJORITY;
 use warren_session::session::limits::{BUFFER_BYTES_MAX, unauthenticated_max};
 use warren_session::session::{Limits, Neighbours, Offer, host};
@@ -31,12 +31,9 @@ use warren_session::session::{Limits, Neighbours, Offer, host};
 use super::node::Node;
 use super::{Certificates, ShutdownSignal};
 use crate::process::test_switch;
-use crate::startup;
+use crate::{protocols, startup};
 
-/// The protocols of the AMQP ports.
-const AMQP: &[Offer] = &[warren_amqp091::OFFER, warren_amqp10::OFFER];
-const MQTT: &[Offer] = &[warren_mqtt::OFFER];
-/// Unless its limit is set, MQTT leaves so many sockets to AMQP, or a quarter of all if that is less.
+/// Unless its limit is set, another protocol leaves so many sockets to AMQP, or a quarter of all if that is less.
 const KEPT_FOR_AMQP: usize = 512;
 /// How long connections may take to end when the node stops or drains.
 const SHUTDOWN: Duration = Duration::from_secs(5);
@@ -52,7 +49,7 @@ impl Node {
         shutdown: &mut ShutdownSignal,
     ) -> anyhow::Result<Option<Stage>> {
         let service = self.service(config);
-        let mqtt = mqtt_service(config, &service);
+        let services = own_services(config, &service);
         let Self { admin, alarms, directory, .. } = self;
         let mut drains = self.drains.clone();
         // Management has its own thread, so that it does not slow down queues and connections.
@@ -60,7 +57,7 @@ impl Node {
         // The HTTP API starts once, after the first listeners, and keeps running while the node is drained.
         let mut actions_rx = Some(actions_rx);
         loop {
-            listen_for_clients(config, certificates, [&service, &mqtt], admin)?;
+            listen_for_clients(certificates, &services, admin)?;
             admin.mark_started();
             if let Some(actions_rx) = actions_rx.take() {
                 let (listeners, sessions) = (&certificates.listeners, InternalSessions::new(&service));
@@ -191,27 +188,33 @@ impl Node {
     }
 }
 
-/// MQTT has its own limit of connections, its own admission, and its own threads: a thread serves its actors in turn, so a
-/// queue or an AMQP client would wait behind a whole crowd at each step. It shares all budgets of memory with AMQP.
-fn mqtt_service(config: &Config, amqp: &Service) -> Service {
-    let Config { mqtt, users, .. } = config;
-    let limits = Limits {
-        mqtt: mqtt.settings(&config.limits),
-        handshake_timeout_ms: mqtt.login_timeout_ms,
-        mechanisms: Mechanism::ALL.to_vec(),
-        anonymous: users.anonymous().filter(|_| mqtt.allow_anonymous),
-        ..Limits::clone(&amqp.shared.limits)
-    };
-    for name in warren_mqtt::NAMES.iter().filter(|_| mqtt.listens()) {
-        amqp.shared.directory.statistics().add_protocol(name.label);
+/// The protocols and the service of each kind of listener for clients.
+type Services = Vec<(Serves, &'static [Offer], Service)>;
+
+fn own_services(config: &Config, amqp: &Service) -> Services {
+    let own = protocols::ALL.iter().filter_map(|protocol| {
+        let ports = protocol.ports.as_ref()?;
+        Some((
+            Serves::Protocol(ports.section.0),
+            std::slice::from_ref(&protocol.offer),
+            own_service(config, ports, amqp),
+        ))
+    });
+    own.chain([(Serves::Amqp, protocols::SHARING.as_slice(), amqp.clone())]).collect()
+}
+
+/// A protocol with its own ports has its own limit of connections, admission, and threads: a thread serves its actors in turn,
+/// so a queue or an AMQP client would wait behind a whole fleet at each step. It shares all budgets of memory with AMQP.
+fn own_service(config: &Config, ports: &Ports, amqp: &Service) -> Service {
+    let mut limits = Limits::clone(&amqp.shared.limits);
+    let (wanted, files) = ((ports.limits)(config, &mut limits), Sockets::of_process().clients);
+    let connections_max = if wanted == 0 { files - KEPT_FOR_AMQP.min(files / 4) } else { wanted.min(files) };
+    let mut threads = Arc::clone(&amqp.shared.threads);
+    let serves = Serves::Protocol(ports.section.0);
+    if config.listeners().iter().any(|listener| listener.serves == serves && !listener.addresses.is_empty()) {
+        ports.names.iter().for_each(|name| amqp.shared.directory.statistics().add_protocol(name.label));
+        threads = threads.iter().map(|_| Arbiter::new().handle()).collect();
     }
-    let threads = match mqtt.listens() {
-        true => amqp.shared.threads.iter().map(|_| Arbiter::new().handle()).collect(),
-        false => Arc::clone(&amqp.shared.threads),
-    };
-    let files = Sockets::of_process().clients;
-    let connections_max =
-        if mqtt.connections_max == 0 { files - KEPT_FOR_AMQP.min(files / 4) } else { mqtt.connections_max.min(files) };
     Service {
         connections_max,
         admission: Admission::new(unauthenticated_max(connections_max)),
@@ -222,34 +225,23 @@ fn mqtt_service(config: &Config, amqp: &Service) -> Service {
 }
 
 /// Opens the ports for clients. This is where a kind of listener gets its protocols, its limits and its layers.
-fn listen_for_clients(
-    config: &Config,
-    certificates: &Certificates,
-    [amqp, mqtt]: [&Service; 2],
-    admin: &Admin,
-) -> anyhow::Result<()> {
+fn listen_for_clients(certificates: &Certificates, services: &Services, admin: &Admin) -> anyhow::Result<()> {
     for (kind, credentials) in &certificates.listeners {
-        let (title, protocols, service) = match kind.serves {
-            Serves::Amqp => ("AMQP", AMQP, amqp),
-            Serves::Mqtt => ("MQTT", MQTT, mqtt),
-            Serves::WebMqtt => ("Web MQTT", MQTT, mqtt),
-            Serves::Cluster | Serves::Api | Serves::Metrics => continue,
+        let Some(&(_, protocols, ref service)) = services.iter().find(|(serves, ..)| *serves == kind.serves) else {
+            continue;
         };
+        let (web, title) =
+            (if kind.websocket.is_some() { "Web " } else { "" }, kind.purpose.split(' ').next().unwrap_or_default());
         for address in &kind.addresses {
             let mut layers: Vec<_> = credentials.iter().cloned().map(tls::layer).collect();
-            if kind.serves == Serves::WebMqtt {
-                let (path, origins) = (config.mqtt.websocket.path.clone(), config.mqtt.websocket.allow_origins.clone());
-                layers.push(websocket::layer(websocket::Settings {
-                    path,
-                    origins,
-                    subprotocols: &["mqtt", "mqttv3.1"],
-                }));
+            if let Some(WebSocket { path, origins, subprotocols }) = kind.websocket.clone() {
+                layers.push(websocket::layer(websocket::Settings { path, origins, subprotocols }));
             }
             let port = Port { protocols, layers, expects_proxy: kind.expects_proxy, service: service.clone() };
             let failed = || format!("cannot listen for clients on {address}");
             let address = address.resolve()?;
             let listener = Listener::start(address, port).with_context(failed)?;
-            tracing::info!(%address, tls = credentials.is_some(), "listening for {title} clients");
+            tracing::info!(%address, tls = credentials.is_some(), "listening for {web}{title} clients");
             admin.listeners().add(kind, address.ip(), address.port(), Some(listener));
         }
     }

@@ -3,7 +3,7 @@
 use std::ops::Range;
 
 use super::{
-    Batch, COMMAND_HEADER_LEN, KIND_BROADCAST, KIND_MQTT, KIND_PUBLISH, KIND_RESTORE, batches, take_long, take_u8,
+    Batch, COMMAND_HEADER_LEN, KIND_BROADCAST, KIND_CALL, KIND_PUBLISH, KIND_RESTORE, batches, take_long, take_u8,
     take_u64,
 };
 
@@ -25,7 +25,7 @@ impl<'a> Batch<'a> {
             let (kind, mut payload) = (take_u8(&mut rest, "command kind").ok()?, take_long(&mut rest, "command").ok()?);
             let broadcast = (kind == KIND_BROADCAST).then(|| take_u64(&mut payload, "broadcast").ok()).flatten();
             let has_message = match kind {
-                KIND_RESTORE | KIND_MQTT => take_long(&mut payload, "request").is_ok() && !payload.is_empty(),
+                KIND_RESTORE | KIND_CALL => take_long(&mut payload, "request").is_ok() && !payload.is_empty(),
                 _ => kind == KIND_PUBLISH || broadcast.is_some(),
             };
             let command = start..end - rest.len();
@@ -40,7 +40,7 @@ pub fn is_in_hole(holes: &[Range<usize>], range: Range<usize>) -> bool {
 }
 
 /// Passes each command of a log entry's payload to `take`, as a batch of its own, unless its message has a byte in one of
-/// the `holes`. An MQTT request is then passed without its message: a session does not go with its will.
+/// the `holes`. A call is then passed without its message, so that its other effects are not lost with that.
 pub fn for_intact_commands(payload: &[u8], holes: &[Range<usize>], mut take: impl FnMut(Batch<'_>)) {
     for batch in batches(payload).flatten() {
         for (Span { command, message, .. }, nth) in batch.spans().zip(0..u64::from(batch.count)) {
@@ -48,9 +48,9 @@ pub fn for_intact_commands(payload: &[u8], holes: &[Range<usize>], mut take: imp
             let mut take = |encoded: &[u8]| take(Batch { first_seq, count: 1, offset, encoded, ..batch });
             match message.filter(|message| is_in_hole(holes, *message..command.end)) {
                 None => take(&payload[command]),
-                Some(message) if payload[offset] == KIND_MQTT => {
+                Some(message) if payload[offset] == KIND_CALL => {
                     let request = &payload[offset + COMMAND_HEADER_LEN..message];
-                    take(&[&[KIND_MQTT][..], &(request.len() as u32).to_le_bytes(), request].concat());
+                    take(&[&[KIND_CALL][..], &(request.len() as u32).to_le_bytes(), request].concat());
                 }
                 Some(_) => {}
             }

@@ -4,11 +4,11 @@ use bytes::{Bytes, BytesMut};
 use prost::Message as _;
 
 use super::{
-    BATCH_HEADER_LEN, COMMAND_HEADER_LEN, Command, KIND_ATTACH, KIND_CANCEL, KIND_CHANGE_CUT, KIND_CLAIMS,
+    BATCH_HEADER_LEN, COMMAND_HEADER_LEN, Command, KIND_ATTACH, KIND_CALL, KIND_CANCEL, KIND_CHANGE_CUT, KIND_CLAIMS,
     KIND_CONFIGURE, KIND_DELETE, KIND_END_HANDOVER, KIND_ENTRIES_LOST, KIND_FENCED, KIND_GET, KIND_GRANT, KIND_LEASE,
-    KIND_MESSAGES_LOST, KIND_MODIFY, KIND_MQTT, KIND_NODE_DOWN, KIND_NODE_UNREACHABLE, KIND_PARTS_LOST, KIND_PUBLISH,
-    KIND_PURGE, KIND_READ, KIND_REMOVE_DEAD_LETTERS, KIND_REPLIES_RECEIVED, KIND_RESTORE, KIND_SESSION_DOWN,
-    KIND_SETTLE, KIND_STAT, KIND_TICK, KIND_WRITTEN, NumberRange, Outcome, Publish, SessionId,
+    KIND_MESSAGES_LOST, KIND_MODIFY, KIND_NODE_DOWN, KIND_NODE_UNREACHABLE, KIND_PARTS_LOST, KIND_PUBLISH, KIND_PURGE,
+    KIND_READ, KIND_RECEIPTS, KIND_REMOVE_DEAD_LETTERS, KIND_REPLIES_RECEIVED, KIND_RESTORE, KIND_ROOM,
+    KIND_SESSION_DOWN, KIND_SETTLE, KIND_STAT, KIND_TICK, KIND_WRITTEN, NumberRange, Outcome, Publish, SessionId,
 };
 use crate::buffer::Append;
 use crate::queue;
@@ -105,12 +105,16 @@ impl BatchWriter {
                 state.encode(&mut self.bytes).expect("a BytesMut grows as needed");
                 self.bytes.extend_from_slice(payload);
             }
-            Command::Mqtt { payload, request, .. } => {
-                let len = request.encoded_len();
-                self.header(KIND_MQTT, 4 + len + payload.len());
-                self.bytes.put_u32_le(len as u32);
-                request.encode(&mut self.bytes);
+            Command::Call { payload, request, .. } => {
+                self.header(KIND_CALL, 4 + request.len() + payload.len());
+                self.bytes.put_u32_le(request.len() as u32);
+                self.bytes.extend_from_slice(request);
                 self.bytes.extend_from_slice(payload);
+            }
+            Command::Receipts(receipts) => self.message(KIND_RECEIPTS, receipts),
+            Command::Room(size) => {
+                self.header(KIND_ROOM, 4);
+                self.bytes.put_u32_le(*size);
             }
             Command::Modify(modify) => self.message(KIND_MODIFY, modify),
             Command::Attach(attach) => self.message(KIND_ATTACH, attach),

@@ -187,7 +187,7 @@ fn a_session_outlives_the_queue_of_its_shared_subscription() {
     client.disconnect();
     let mut publisher = stage.publisher();
     publisher.publish(message("own", 1, "kept"));
-    let share = warren_model::mqtt::share_queue("workers", "jobs");
+    let share = warren_mqtt::names::share_queue("workers", "jobs");
     stage.ctl(&format!("delete_queue -p NAME {share}"));
     stage.await_no_queue(&share);
     let mut client = stage.connect(0, persistent("c"));

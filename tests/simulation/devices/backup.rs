@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use warren_model::message;
+use warren_mqtt::wire::SavedSession;
 use warren_proto::backup::Message;
 
 use super::promises::number_in;
@@ -33,7 +34,9 @@ impl Stored {
         let mut missing = self.clone();
         for Message { state, payload } in messages {
             let state = state.clone().unwrap_or_default();
-            if let Some(session) = state.session {
+            if let Ok(session) = <SavedSession as prost::Message>::decode(&state.own[..])
+                && !state.own.is_empty()
+            {
                 missing.client_ids.remove(&session.client_id);
             } else if let Some(read) = message::Message::read(payload).ok().filter(|_| state.reason == 0) {
                 let number = number_in(&read.body(payload));

@@ -140,7 +140,8 @@ impl World {
                 {
                     from.messages += u64::from(from.messages > 0 && ask.node != Some(tool.reader));
                 }
-                let is_full = |group| self.replicas(group).any(|it| it.core().machine().backups().count() == CUTS_MAX);
+                let is_full =
+                    |group| self.replicas(group).any(|it| it.core().machine().base().backups().count() == CUTS_MAX);
                 backups
                     .full_ms
                     .extend(ask.groups.iter().filter(|group| is_full(**group)).map(|group| (*group, now_ms)));
@@ -246,7 +247,7 @@ impl World {
     /// Describes a backup that has not ended, or a cut that is not released.
     pub(crate) fn backup_unrest(&self) -> String {
         let mut replicas = self.nodes.values().flat_map(|node| &node.process).flat_map(|process| process.replicas());
-        match replicas.find(|(_, replica)| replica.core().machine().backups().next().is_some()) {
+        match replicas.find(|(_, replica)| replica.core().machine().base().backups().next().is_some()) {
             _ if self.backups.as_ref().is_some_and(|backups| backups.tool.is_some()) => "a backup runs; ".to_owned(),
             Some((group, _)) => format!("group {group} keeps a cut; "),
             None => String::new(),

@@ -2,8 +2,8 @@
 //! drain and restart one at a time.
 
 use warren_cluster::NodeId;
+use warren_machines::base::Bounds;
 use warren_machines::metadata::{ApplyTo, Change, SetPolicy};
-use warren_machines::queue::machine::Bounds;
 
 use super::{DRAIN_MS, Summary, World};
 use crate::checker::Violation;

@@ -86,7 +86,14 @@ impl World {
     /// Adds an MQTT store and some queues. An operator wants the first of them to have two replicas.
     fn declare_idle_queues(&mut self) -> Result<(), Violation> {
         let placement = Placement::on(vec![1], 1);
-        self.change(1, Change::DeclareStore { vhost: "/".into(), placement: placement.clone() })?;
+        self.change(
+            1,
+            Change::DeclareStore {
+                vhost: "/".into(),
+                name: warren_mqtt::names::STORE.into(),
+                placement: placement.clone(),
+            },
+        )?;
         for number in 0..IDLE_QUEUES {
             let declare = DeclareQueue {
                 vhost: "/".into(),

@@ -196,7 +196,7 @@ impl World {
             for copies in holders.iter().map(|id| world.nodes[id].store.intact_entries(group)) {
                 entries.retain(|entry| machine.is_live(entry.index) && copies.contains(entry));
             }
-            (machine.stream().is_some(), entries)
+            (machine.stats().offsets.is_some(), entries)
         };
         self.wait_until("all replicas have a live entry", |world| !common(world).1.is_empty())?;
         let (is_stream, entries) = common(self);
@@ -240,7 +240,7 @@ impl World {
         }
         self.drain(drawn)?;
 
-        let losses = self.replicas(group).next().expect("the queue is at rest").core().machine().losses();
+        let losses = self.replicas(group).next().expect("the queue is at rest").core().machine().base().losses;
         let missing = self.checker.missing();
         // Nobody knows how many messages an entry had that no machine has applied.
         let least = if restarts && !is_in_snapshot { 0 } else { missing };

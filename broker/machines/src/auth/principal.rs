@@ -6,9 +6,9 @@ use std::fmt;
 use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
+use warren_model::name::{ClientId, UserName};
 
 use super::scopes::Scopes;
-use warren_model::name::{ClientId, UserName};
 
 /// What checks logins or permissions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
@@ -97,7 +97,7 @@ pub enum Rights {
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Remote {
     pub backend: BackendKind,
-    /// The server's own name for the user, such as a distinguished name. For the HTTP service, MQTT's client id.
+    /// The server's own name for the user, such as a distinguished name. For the HTTP service, the client id.
     pub subject: String,
     /// Only kept if questions are asked in the user's name.
     pub password: Option<Password>,
@@ -205,6 +205,6 @@ pub struct Claim {
     pub password: Option<Password>,
     /// The client uses the HTTP API, which may have backends of its own.
     pub is_http: bool,
-    /// Only an MQTT client has one.
+    /// Only the clients of some protocols have one.
     pub client_id: Option<ClientId>,
 }

@@ -8,12 +8,12 @@ use std::collections::BTreeMap;
 use std::mem::size_of;
 use std::sync::Arc;
 
-use super::details::TREE_ENTRY;
+use crate::base::TREE_ENTRY;
 
 const BLOCK_LEN: u64 = 32;
 
 #[derive(Clone, Debug, Default)]
-pub(super) struct BlockMap<T> {
+pub(crate) struct BlockMap<T> {
     /// The blocks, keyed by record number / 32. No block is empty.
     blocks: BTreeMap<u64, Arc<Block<T>>>,
     len: usize,
@@ -46,20 +46,20 @@ fn split(number: u64) -> (u64, u32) {
 }
 
 impl<T: Copy + Default> BlockMap<T> {
-    pub(super) const fn new() -> Self {
+    pub(crate) const fn new() -> Self {
         Self { blocks: BTreeMap::new(), len: 0 }
     }
 
-    pub(super) fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.len
     }
 
-    pub(super) fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.len == 0
     }
 
     /// Adds a record, or replaces the one with the same number.
-    pub(super) fn insert(&mut self, number: u64, value: T) {
+    pub(crate) fn insert(&mut self, number: u64, value: T) {
         let (key, slot) = split(number);
         let block = Arc::make_mut(self.blocks.entry(key).or_insert_with(Block::new));
         self.len += usize::from(block.present & (1 << slot) == 0);
@@ -67,19 +67,19 @@ impl<T: Copy + Default> BlockMap<T> {
         block.slots[slot as usize] = value;
     }
 
-    pub(super) fn get(&self, number: u64) -> Option<&T> {
+    pub(crate) fn get(&self, number: u64) -> Option<&T> {
         let (key, slot) = split(number);
         let block = self.blocks.get(&key)?;
         (block.present & (1 << slot) != 0).then(|| &block.slots[slot as usize])
     }
 
-    pub(super) fn get_mut(&mut self, number: u64) -> Option<&mut T> {
+    pub(crate) fn get_mut(&mut self, number: u64) -> Option<&mut T> {
         let (key, slot) = split(number);
         let block = Arc::make_mut(self.blocks.get_mut(&key)?);
         (block.present & (1 << slot) != 0).then(|| &mut block.slots[slot as usize])
     }
 
-    pub(super) fn remove(&mut self, number: u64) -> Option<T> {
+    pub(crate) fn remove(&mut self, number: u64) -> Option<T> {
         let (key, slot) = split(number);
         let block = Arc::make_mut(self.blocks.get_mut(&key)?);
         if block.present & (1 << slot) == 0 {
@@ -95,7 +95,7 @@ impl<T: Copy + Default> BlockMap<T> {
     }
 
     /// Removes and returns the record with the lowest number.
-    pub(super) fn pop_first(&mut self) -> Option<(u64, T)> {
+    pub(crate) fn pop_first(&mut self) -> Option<(u64, T)> {
         let mut block = self.blocks.first_entry()?;
         let slot = block.get().present.trailing_zeros();
         let number = block.key() * BLOCK_LEN + u64::from(slot);
@@ -110,7 +110,7 @@ impl<T: Copy + Default> BlockMap<T> {
 
     /// Removes the records in `first..=last` for which `wanted` returns true, and passes them to `taken` in ascending
     /// order. Numbers without a record cost nothing.
-    pub(super) fn extract(
+    pub(crate) fn extract(
         &mut self,
         first: u64,
         last: u64,
@@ -151,17 +151,17 @@ impl<T: Copy + Default> BlockMap<T> {
     }
 
     /// Approximate memory use in bytes.
-    pub(super) fn memory(&self) -> usize {
+    pub(crate) fn memory(&self) -> usize {
         self.blocks.len() * (size_of::<Block<T>>() + TREE_ENTRY)
     }
 
     /// All records with their numbers, ascending by number.
-    pub(super) fn iter(&self) -> impl Iterator<Item = (u64, &T)> {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (u64, &T)> {
         self.iter_from(0)
     }
 
     /// The same from this number on.
-    pub(super) fn iter_from(&self, first: u64) -> impl Iterator<Item = (u64, &T)> {
+    pub(crate) fn iter_from(&self, first: u64) -> impl Iterator<Item = (u64, &T)> {
         let records = self.blocks.range(first / BLOCK_LEN..).flat_map(|(key, block)| {
             ones(block.present).map(move |slot| (key * BLOCK_LEN + u64::from(slot), &block.slots[slot as usize]))
         });

@@ -6,7 +6,7 @@ pub struct Bounds {
     /// One log entry removes at most this many expired messages; if more are left, another entry follows at once. In
     /// between, other queues on the same thread can run. A command that depends on the ready messages must remove all
     /// expired ones at once, so the leader holds commands back while many have expired: see
-    /// [`QueueMachine::has_expiry_backlog`](super::QueueMachine::has_expiry_backlog).
+    /// [`Rules::needs_ticks_first`](super::Rules::needs_ticks_first).
     pub expired_max: usize,
     /// With more dead letters than this, clients' publishes are throttled.
     pub dead_letters_throttled: u32,

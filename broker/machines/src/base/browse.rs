@@ -1,9 +1,10 @@
-//! Lists the queue's messages for an operator, in order and whatever their state. Read-only.
+//! A queue's messages as an operator browses them: in order, and whatever their state.
+
+use std::ops::Range;
 
 use bytes::Bytes;
 
-use super::ready::Message;
-use super::{LogRef, QueueMachine, Unacked};
+use super::LogRef;
 
 /// Where browsing starts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -49,43 +50,16 @@ pub struct BrowsedPart {
     pub next: Option<u64>,
 }
 
-impl QueueMachine {
-    /// The number of the first message to show.
-    pub fn browse_start(&self, from: BrowseFrom) -> u64 {
-        let (first, end) = match self.stream() {
-            Some(stream) => (stream.first(), stream.next()),
-            None => (0, self.ready.next_seq()),
-        };
-        match from {
-            BrowseFrom::Number(number) => number.max(first),
-            BrowseFrom::End(count) => end.saturating_sub(count).max(first),
-        }
-    }
+/// A message's number, its place, its state, and how often it was delivered before.
+pub type Listed = (u64, LogRef, MessageState, u32);
 
-    /// Lists at most `count` ready, unacked or delayed messages from number `from` on, ascending. Returns nothing for a
-    /// stream.
-    pub fn browse(&self, from: u64, count: usize) -> Vec<(u64, LogRef, MessageState, u32)> {
-        let ready = self.ready.messages_from(from).map(|(number, message)| {
-            let Message { log_ref, acquired, .. } = message;
-            (number, log_ref, MessageState::Ready, acquired)
-        });
-        let unacked = self.stored_unacked().filter(|(number, _)| *number >= from);
-        let unacked = unacked.map(|(number, unacked)| {
-            let tag = match unacked.consumer {
-                Unacked::GET => String::new(),
-                slot => self.consumers.get(slot).attach.tag.clone(),
-            };
-            (number, unacked.log_ref, MessageState::Unacked(tag), unacked.acquired)
-        });
-        let delayed = self.delayed.iter().filter(|(number, _)| *number >= from);
-        let delayed = delayed.map(|(number, delayed)| {
-            let Message { log_ref, acquired, .. } = delayed.message;
-            (number, log_ref, MessageState::Delayed(delayed.until_ms), acquired)
-        });
-        // Each of the three iterators is sorted, so its first `count` messages are enough.
-        let mut found: Vec<_> = ready.take(count).chain(unacked.take(count)).chain(delayed.take(count)).collect();
-        found.sort_by_key(|(number, ..)| *number);
-        found.truncate(count);
-        found
+impl BrowseFrom {
+    /// The number of the first message to show, of those with these numbers.
+    pub fn start(self, numbers: Range<u64>) -> u64 {
+        match self {
+            Self::Number(number) => number,
+            Self::End(count) => numbers.end.saturating_sub(count),
+        }
+        .max(numbers.start)
     }
 }

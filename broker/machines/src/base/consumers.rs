@@ -27,40 +27,40 @@ pub const UNWRITTEN_MAX: u64 = 2_000;
 pub const UNWRITTEN_BYTES_MAX: u64 = 8 << 20;
 
 #[derive(Clone, Debug)]
-pub(super) struct Consumer {
+pub(crate) struct Consumer {
     /// The slot of the consumer's session.
-    pub(super) session: u32,
-    pub(super) attach: Attach,
+    pub(crate) session: u32,
+    pub(crate) attach: Attach,
     /// The consumer's position in the order of attachment; later consumers have higher values.
-    pub(super) order: u64,
+    pub(crate) order: u64,
     /// The number of the consumer's last delivery, counted from 1.
-    pub(super) last_id: u64,
+    pub(crate) last_id: u64,
     /// How many deliveries the session has reported as written to the client's socket; at most `last_id`.
-    pub(super) written: u64,
+    pub(crate) written: u64,
     /// The number of deliveries that are not settled.
-    pub(super) unsettled: u64,
+    pub(crate) unsettled: u64,
     /// The consumer was cancelled and gets no more messages.
-    pub(super) cancelled: bool,
+    pub(crate) cancelled: bool,
     /// With single active consumer: this consumer is not the active one, or is the active one but about to be replaced.
-    pub(super) is_standby: bool,
+    pub(crate) is_standby: bool,
     /// Whether the consumer is in a rotation. True if and only if it has credit.
     in_rotation: bool,
 }
 
 impl Consumer {
-    pub(super) fn new(session: u32, attach: Attach) -> Self {
+    pub(crate) fn new(session: u32, attach: Attach) -> Self {
         let (order, last_id, written, unsettled) = (0, 0, 0, 0);
         let (cancelled, is_standby, in_rotation) = (false, false, false);
         Self { session, attach, order, last_id, written, unsettled, cancelled, is_standby, in_rotation }
     }
 
     /// Whether this is a consumer in the eyes of clients and operators: not cancelled, and not a mover.
-    pub(super) fn is_counted(&self) -> bool {
+    pub(crate) fn is_counted(&self) -> bool {
         !self.cancelled && !self.attach.is_mover
     }
 
     /// Whether the consumer has link credit.
-    pub(super) fn is_link(&self) -> bool {
+    pub(crate) fn is_link(&self) -> bool {
         self.attach.upto.is_some()
     }
 
@@ -71,7 +71,7 @@ impl Consumer {
     }
 
     /// Whether the consumer may get another message now.
-    pub(super) fn has_credit(&self) -> bool {
+    pub(crate) fn has_credit(&self) -> bool {
         if self.cancelled || self.is_standby || self.attach.is_suspended || self.is_allowance_used_up() {
             return false;
         }
@@ -119,7 +119,7 @@ impl Consumer {
 
 /// Which consumers get messages.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) enum ActiveConsumers {
+pub(crate) enum ActiveConsumers {
     /// All consumers.
     #[default]
     All,
@@ -137,7 +137,7 @@ struct Rotation {
 }
 
 #[derive(Clone, Debug)]
-pub(super) struct Consumers {
+pub(crate) struct Consumers {
     all: Slab<Consumer>,
     /// The round-robin lists of consumers with credit: at most one per priority, highest priority first.
     rotations: Vec<Rotation>,
@@ -161,7 +161,7 @@ pub(super) struct Consumers {
 }
 
 impl Consumers {
-    pub(super) const fn new(active_consumers: ActiveConsumers) -> Self {
+    pub(crate) const fn new(active_consumers: ActiveConsumers) -> Self {
         Self {
             all: Slab::new(),
             rotations: Vec::new(),
@@ -178,17 +178,17 @@ impl Consumers {
     }
 
     /// The number of consumers that count: see [`Consumer::is_counted`].
-    pub(super) fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.attached
     }
 
     /// Whether a new consumer may be attached, given whether it asks for exclusive access.
-    pub(super) fn admits(&self, exclusive: bool) -> bool {
+    pub(crate) fn admits(&self, exclusive: bool) -> bool {
         !self.exclusive && (self.attached == 0 || !exclusive)
     }
 
     /// Adds a consumer at the end of the rotation for its priority. Returns its slot.
-    pub(super) fn attach(&mut self, session: u32, attach: Attach) -> u32 {
+    pub(crate) fn attach(&mut self, session: u32, attach: Attach) -> u32 {
         let slot = self.restore(Consumer::new(session, attach));
         if self.active_consumers == ActiveConsumers::All || !self.all[slot].is_counted() {
             self.join_rotation(slot);
@@ -268,13 +268,13 @@ impl Consumers {
     }
 
     /// The slot of the single active consumer, if the queue has one.
-    pub(super) fn active(&self) -> Option<u32> {
+    pub(crate) fn active(&self) -> Option<u32> {
         self.active
     }
 
     /// Restores the single active consumer from a snapshot, and puts the others on standby. Returns false if the
     /// snapshot contradicts itself.
-    pub(super) fn restore_active(&mut self, active: Option<u32>) -> bool {
+    pub(crate) fn restore_active(&mut self, active: Option<u32>) -> bool {
         let ActiveConsumers::Single { preempts } = self.active_consumers else {
             return active.is_none();
         };
@@ -293,7 +293,7 @@ impl Consumers {
     }
 
     /// Restores a consumer from a snapshot, without adding it to a round-robin rotation.
-    pub(super) fn restore(&mut self, mut consumer: Consumer) -> u32 {
+    pub(crate) fn restore(&mut self, mut consumer: Consumer) -> u32 {
         consumer.order = self.next_order;
         self.next_order += 1;
         if consumer.is_counted() {
@@ -319,7 +319,7 @@ impl Consumers {
     }
 
     /// Replaces a consumer's credit. An earlier grant is no longer answered.
-    pub(super) fn grant(&mut self, slot: u32, grant: &Grant) {
+    pub(crate) fn grant(&mut self, slot: u32, grant: &Grant) {
         let consumer = &mut self.all[slot];
         let (is_link, attach) = (consumer.is_link(), &mut consumer.attach);
         if consumer.cancelled {
@@ -347,12 +347,12 @@ impl Consumers {
 
     /// Whether [`Consumers::finish_grants`] or [`Consumers::take_active_changes`] may return anything.
     #[inline]
-    pub(super) fn has_credit_reports(&self) -> bool {
+    pub(crate) fn has_credit_reports(&self) -> bool {
         !self.echoes_due.is_empty() || !self.active_changes.is_empty()
     }
 
     /// Returns the consumers whose grants are to be answered now. Those that drain lose their unused credit.
-    pub(super) fn finish_grants(&mut self, any_ready: bool) -> Vec<u32> {
+    pub(crate) fn finish_grants(&mut self, any_ready: bool) -> Vec<u32> {
         let mut finished = Vec::new();
         self.echoes_due.retain(|_, slot| {
             let consumer = &mut self.all[*slot];
@@ -376,20 +376,20 @@ impl Consumers {
     }
 
     /// Returns the consumers that may have to be told whether they are active. Some may be removed already.
-    pub(super) fn take_active_changes(&mut self) -> Vec<u32> {
+    pub(crate) fn take_active_changes(&mut self) -> Vec<u32> {
         self.active_changes.dedup();
         std::mem::take(&mut self.active_changes)
     }
 
     /// Whether the consumer is told if it is the single active one. As in RabbitMQ, only quorum queues do that.
-    pub(super) fn reports_active(&self, slot: u32) -> bool {
+    pub(crate) fn reports_active(&self, slot: u32) -> bool {
         self.active_consumers == ActiveConsumers::Single { preempts: true }
             && !self.is_gone(slot)
             && self.all[slot].attach.upto.is_some()
     }
 
     /// Stops deliveries to all consumers, until each is resumed.
-    pub(super) fn suspend_all(&mut self) {
+    pub(crate) fn suspend_all(&mut self) {
         for slot in self.all.iter().map(|(slot, _)| slot).collect::<Vec<_>>() {
             self.all[slot].attach.is_suspended = true;
         }
@@ -397,7 +397,7 @@ impl Consumers {
     }
 
     /// Lets a suspended consumer get messages again.
-    pub(super) fn resume(&mut self, slot: u32) {
+    pub(crate) fn resume(&mut self, slot: u32) {
         self.all[slot].attach.is_suspended = false;
         self.join_rotation(slot);
         if self.active == Some(slot) {
@@ -407,13 +407,13 @@ impl Consumers {
 
     /// Whether a consumer with an allowance may still have to be told that more messages are ready.
     #[inline]
-    pub(super) fn has_unnotified(&self) -> bool {
+    pub(crate) fn has_unnotified(&self) -> bool {
         !self.unnotified.is_empty()
     }
 
     /// Calls `each` for every consumer that could get a ready message if its allowance were larger. A consumer is
     /// reported only once until its allowance is set again. Call this only while messages are ready.
-    pub(super) fn notify_more_waits(&mut self, mut each: impl FnMut(&Consumer)) {
+    pub(crate) fn notify_more_waits(&mut self, mut each: impl FnMut(&Consumer)) {
         let all = &mut self.all;
         self.unnotified.sort_unstable_by_key(|slot| all.get(*slot).map(|consumer| consumer.order));
         self.unnotified.retain(|slot| {
@@ -432,7 +432,7 @@ impl Consumers {
 
     /// Cancels consumers. Those with unsettled deliveries remain until these are settled. Returns whether all could be
     /// removed at once.
-    pub(super) fn cancel(&mut self, slots: &[u32]) -> bool {
+    pub(crate) fn cancel(&mut self, slots: &[u32]) -> bool {
         let in_rotation = self.in_rotation;
         for &slot in slots {
             let consumer = &mut self.all[slot];
@@ -484,7 +484,7 @@ impl Consumers {
 
     /// Adds a consumer to its rotation, in the order of a snapshot. Returns false if the consumer has no credit, or is
     /// in the rotation already.
-    pub(super) fn restore_to_rotation(&mut self, slot: u32) -> bool {
+    pub(crate) fn restore_to_rotation(&mut self, slot: u32) -> bool {
         if self.all.get(slot).is_none_or(|consumer| consumer.in_rotation || !consumer.has_credit()) {
             return false;
         }
@@ -493,31 +493,31 @@ impl Consumers {
     }
 
     /// The free credit of the consumers. Those with a negative priority, such as federation links, do not count.
-    pub(super) fn demand(&self) -> u64 {
+    pub(crate) fn demand(&self) -> u64 {
         let all = self.all.iter().map(|(_, consumer)| consumer);
         all.filter(|consumer| consumer.is_counted() && consumer.attach.priority >= 0).map(Consumer::demand).sum()
     }
 
     /// The epochs of a bridge's consumers, by the slots of their sessions.
-    pub(super) fn of_bridge(&self, bridge: u64) -> BTreeMap<u32, u64> {
+    pub(crate) fn of_bridge(&self, bridge: u64) -> BTreeMap<u32, u64> {
         let owners = self.all.iter().filter_map(|(_, consumer)| Some((consumer.session, consumer.attach.owner?)));
         owners.filter(|(_, owner)| owner.bridge == bridge).map(|(session, owner)| (session, owner.epoch)).collect()
     }
 
     /// Whether any counted consumer is not a bridge's.
-    pub(super) fn has_client(&self) -> bool {
+    pub(crate) fn has_client(&self) -> bool {
         self.all.iter().any(|(_, consumer)| consumer.is_counted() && consumer.attach.owner.is_none())
     }
 
     /// Whether any consumer has credit.
-    pub(super) fn any_credit(&self) -> bool {
+    pub(crate) fn any_credit(&self) -> bool {
         self.in_rotation > 0
     }
 
     /// Picks the next consumer, round-robin among those of the highest priority with credit, and records a delivery
     /// of `len` bytes to it. Returns its index in `all` and the consumer, or `None` if no consumer has credit.
     #[inline]
-    pub(super) fn deliver(&mut self, len: u32) -> Option<(u32, &Consumer)> {
+    pub(crate) fn deliver(&mut self, len: u32) -> Option<(u32, &Consumer)> {
         let slots = &mut self.rotations.iter_mut().find(|rotation| !rotation.slots.is_empty())?.slots;
         let slot = *slots.front()?;
         let consumer = &mut self.all[slot];
@@ -538,7 +538,7 @@ impl Consumers {
     /// Counts one delivery of a consumer as settled. If this removes a cancelled consumer, returns the number that its
     /// session had given it.
     #[inline]
-    pub(super) fn settled(&mut self, slot: u32) -> Option<u32> {
+    pub(crate) fn settled(&mut self, slot: u32) -> Option<u32> {
         let consumer = &mut self.all[slot];
         consumer.unsettled -= 1;
         if consumer.cancelled {
@@ -556,38 +556,38 @@ impl Consumers {
     }
 
     /// Records that the session has written `written` of the consumer's deliveries to the client's socket in total.
-    pub(super) fn written(&mut self, slot: u32, written: u64) {
+    pub(crate) fn written(&mut self, slot: u32, written: u64) {
         let consumer = &mut self.all[slot];
         consumer.written = consumer.written.max(written.min(consumer.last_id));
         self.join_rotation(slot);
     }
 
     /// Removes all consumers.
-    pub(super) fn clear(&mut self) {
+    pub(crate) fn clear(&mut self) {
         *self = Self { next_order: self.next_order, ..Self::new(self.active_consumers) };
     }
 
-    pub(super) fn get(&self, slot: u32) -> &Consumer {
+    pub(crate) fn get(&self, slot: u32) -> &Consumer {
         &self.all[slot]
     }
 
-    pub(super) fn get_mut(&mut self, slot: u32) -> &mut Consumer {
+    pub(crate) fn get_mut(&mut self, slot: u32) -> &mut Consumer {
         &mut self.all[slot]
     }
 
     /// All consumers in the order of attachment, with their slots. Includes cancelled ones with unsettled deliveries.
-    pub(super) fn in_order(&self) -> Vec<(u32, &Consumer)> {
+    pub(crate) fn in_order(&self) -> Vec<(u32, &Consumer)> {
         let mut all: Vec<_> = self.all.iter().collect();
         all.sort_unstable_by_key(|(_, consumer)| consumer.order);
         all
     }
 
     /// The slots of all consumers in the rotations, in the order in which they get the next messages.
-    pub(super) fn rotation(&self) -> impl Iterator<Item = u32> {
+    pub(crate) fn rotation(&self) -> impl Iterator<Item = u32> {
         self.rotations.iter().flat_map(|rotation| rotation.slots.iter().copied())
     }
 
-    pub(super) fn rotation_len(&self) -> usize {
+    pub(crate) fn rotation_len(&self) -> usize {
         self.in_rotation
     }
 }

@@ -10,21 +10,25 @@
 
 use warren_proto::queue::{self, reply::Kind as ReplyKind};
 
-use super::{Effect, QueueMachine};
+use super::{Base, Effect};
 
-impl QueueMachine {
-    /// Reports changes of the single active consumer, and sends the answers that are due.
-    pub(super) fn report_credits(&mut self, out: &mut Vec<Effect>) {
+impl Base {
+    /// Reports changes of the single active consumer, and sends the answers that are due. `backlog` messages are ready.
+    #[inline]
+    pub(crate) fn report_credits(&mut self, backlog: u64, out: &mut Vec<Effect>) {
+        if !self.consumers.has_credit_reports() {
+            return;
+        }
         for slot in self.consumers.take_active_changes() {
             self.report_active(slot, out);
         }
-        for slot in self.consumers.finish_grants(!self.ready.is_empty()) {
-            self.report_granted(slot, out);
+        for slot in self.consumers.finish_grants(backlog > 0) {
+            self.report_granted(slot, backlog, out);
         }
     }
 
     /// Tells a consumer whether it is the single active one, if it is a consumer that is told.
-    pub(super) fn report_active(&self, slot: u32, out: &mut Vec<Effect>) {
+    pub(crate) fn report_active(&self, slot: u32, out: &mut Vec<Effect>) {
         if self.consumers.reports_active(slot) {
             let consumer = self.consumers.get(slot);
             let active =
@@ -34,14 +38,14 @@ impl QueueMachine {
     }
 
     /// Answers a consumer's latest grant, if that asks for an answer and is finished.
-    pub(super) fn report_granted(&self, slot: u32, out: &mut Vec<Effect>) {
+    pub(crate) fn report_granted(&self, slot: u32, backlog: u64, out: &mut Vec<Effect>) {
         let consumer = self.consumers.get(slot);
         if consumer.attach.echo > 0 && !consumer.attach.is_echo_due {
             let granted = queue::Granted {
                 consumer: consumer.attach.consumer,
                 echo: consumer.attach.echo,
                 last: consumer.last_id,
-                ready: self.ready_len(),
+                ready: backlog,
             };
             self.reply(consumer.session, 0, ReplyKind::Granted(granted), out);
         }

@@ -9,7 +9,7 @@ use warren_model::name::{ExchangeName, RoutingKey};
 use warren_proto::record::{Exit, NumberRange};
 
 use super::snapshot::NUMBER_MAX;
-use super::{Config, Leaving, LogRef, Modified, QueueMachine};
+use super::{Base, Config, Leaving, LogRef, Modified};
 
 /// Why a message became a dead letter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, serde::Serialize, serde::Deserialize)]
@@ -36,7 +36,7 @@ impl Reason {
         }
     }
 
-    pub(super) fn decode(octet: u8) -> Option<Self> {
+    pub(crate) fn decode(octet: u8) -> Option<Self> {
         [Self::Rejected, Self::Expired, Self::MaxLen, Self::DeliveryLimit]
             .into_iter()
             .find(|reason| *reason as u8 == octet)
@@ -80,7 +80,7 @@ impl Config {
     }
 }
 
-impl QueueMachine {
+impl Base {
     /// The dead letters from a number on, ascending.
     pub fn dead_letters(&self, first: u64) -> impl DoubleEndedIterator<Item = (u64, &DeadLetter)> {
         self.dead_letters.from(first)
@@ -107,13 +107,19 @@ impl QueueMachine {
         self.dead_letters_len() > self.config.bounds.dead_letters_throttled.into()
     }
 
-    pub(super) fn remove_dead_letters(&mut self, exit: Exit, ranges: &[NumberRange]) {
+    /// Makes a dead letter of a message that is counted in its entry. Returns its number.
+    pub fn send_on(&mut self, log_ref: LogRef) -> u64 {
+        let (number, reason, time_ms) = (self.dead_letters.next(), Reason::Expired, self.now_ms);
+        self.dead_letters.push(DeadLetter { log_ref, reason, time_ms, failed: 0, modified: None }, self.config.route());
+        number
+    }
+
+    pub(crate) fn remove_dead_letters(&mut self, exit: Exit, ranges: &[NumberRange]) {
         for range in ranges {
             let last = range.first.saturating_add(u64::from(range.len) - 1);
             for letter in self.dead_letters.take(range.first, last) {
                 self.exits().remove(Leaving::One(letter.log_ref), exit);
             }
-            self.store.iter_mut().for_each(|store| store.forget_letters(range.first..=last));
         }
     }
 }
@@ -126,7 +132,7 @@ impl DeadLetter {
 
 /// The dead letters in the order in which they were added.
 #[derive(Clone, Debug, serde::Serialize, serde::Deserialize)]
-pub(super) struct DeadLetters {
+pub(crate) struct DeadLetters {
     by_number: BTreeMap<u64, DeadLetter>,
     /// The number of the next dead letter; the first has number 1.
     next: u64,
@@ -139,11 +145,11 @@ pub(super) struct DeadLetters {
 }
 
 impl DeadLetters {
-    pub(super) const fn new() -> Self {
+    pub(crate) const fn new() -> Self {
         Self { by_number: BTreeMap::new(), next: 1, routes: BTreeMap::new(), bytes: 0, modified_bytes: 0 }
     }
 
-    pub(super) fn push(&mut self, dead_letter: DeadLetter, route: Route) {
+    pub(crate) fn push(&mut self, dead_letter: DeadLetter, route: Route) {
         if self.routes.last_key_value().is_none_or(|(_, last)| *last != route) {
             self.routes.insert(self.next, route);
         }
@@ -153,7 +159,7 @@ impl DeadLetters {
         self.next += 1;
     }
 
-    pub(super) fn get(&self, number: u64) -> Option<(&DeadLetter, &Route)> {
+    pub(crate) fn get(&self, number: u64) -> Option<(&DeadLetter, &Route)> {
         Some((self.by_number.get(&number)?, self.routes.range(..=number).next_back()?.1))
     }
 
@@ -172,35 +178,35 @@ impl DeadLetters {
     }
 
     /// Gives no dead letter a number below `next`.
-    pub(super) fn skip_to(&mut self, next: u64) {
+    pub(crate) fn skip_to(&mut self, next: u64) {
         self.next = self.next.max(next);
     }
 
     /// The size of their publish payloads.
-    pub(super) fn bytes(&self) -> u64 {
+    pub(crate) fn bytes(&self) -> u64 {
         self.bytes
     }
 
     /// The memory that consumers' annotations take.
-    pub(super) fn modified_bytes(&self) -> usize {
+    pub(crate) fn modified_bytes(&self) -> usize {
         self.modified_bytes
     }
 
-    pub(super) fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.by_number.len()
     }
 
-    pub(super) fn next(&self) -> u64 {
+    pub(crate) fn next(&self) -> u64 {
         self.next
     }
 
     /// The dead letters from a number on, ascending.
-    pub(super) fn from(&self, first: u64) -> impl DoubleEndedIterator<Item = (u64, &DeadLetter)> {
+    pub(crate) fn from(&self, first: u64) -> impl DoubleEndedIterator<Item = (u64, &DeadLetter)> {
         self.by_number.range(first..).map(|(id, dead_letter)| (*id, dead_letter))
     }
 
     /// Counts the sizes of dead letters from a snapshot. Returns false if one has an impossible number, or no route.
-    pub(super) fn finish_restore(&mut self) -> bool {
+    pub(crate) fn finish_restore(&mut self) -> bool {
         self.bytes = self.by_number.values().map(|letter| u64::from(letter.log_ref.len)).sum();
         self.modified_bytes = self.by_number.values().map(DeadLetter::modified_bytes).sum();
         (1..=NUMBER_MAX).contains(&self.next)

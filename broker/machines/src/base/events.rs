@@ -24,7 +24,7 @@ impl Effect {
             | Self::Deliver { session, .. }
             | Self::Gap { session, .. }
             | Self::ConsumerTimedOut { session, .. } => Some(*session),
-            Self::SessionEnded { .. } | Self::QueueEnded | Self::FanOut(_) | Self::Subscription { .. } => None,
+            Self::SessionEnded { .. } | Self::QueueEnded | Self::FanOut(_) | Self::Called { .. } => None,
         }
     }
 
@@ -71,7 +71,7 @@ impl Effect {
                 failed,
                 payload: modified.and_then(|modified| modified.annotate(&payload)).unwrap_or(payload),
             }),
-            Self::SessionEnded { .. } | Self::QueueEnded | Self::FanOut(_) | Self::Subscription { .. } => {}
+            Self::SessionEnded { .. } | Self::QueueEnded | Self::FanOut(_) | Self::Called { .. } => {}
         }
     }
 }

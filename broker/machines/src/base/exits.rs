@@ -8,7 +8,7 @@ use warren_proto::record::Exit;
 
 use super::dead_letters::DeadLetters;
 use super::live_entries::LiveEntries;
-use super::{Config, DeadLetter, LogRef, Modified, QueueMachine, Reason, Totals};
+use super::{Base, Config, DeadLetter, LogRef, Modified, Reason, Totals};
 
 /// How many messages have left a queue for each reason. Indexed by [`Exit`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -30,7 +30,7 @@ pub struct Balance {
 
 /// The messages that leave.
 #[derive(Clone, Copy)]
-pub(super) enum Leaving<'a> {
+pub enum Leaving<'a> {
     /// The message at this place in the log.
     One(LogRef),
     /// All messages, of which there are `count`, other than one in each of these log entries.
@@ -40,18 +40,18 @@ pub(super) enum Leaving<'a> {
 }
 
 /// The parts of the machine that a leaving message changes. The caller has taken it from wherever it was.
-pub(super) struct Exits<'a> {
-    pub(super) config: &'a Config,
-    pub(super) dead_letters: &'a mut DeadLetters,
-    pub(super) live_entries: &'a mut LiveEntries,
-    pub(super) totals: &'a mut Totals,
-    pub(super) now_ms: u64,
+pub struct Exits<'a> {
+    pub(crate) config: &'a Config,
+    pub(crate) dead_letters: &'a mut DeadLetters,
+    pub(crate) live_entries: &'a mut LiveEntries,
+    pub(crate) totals: &'a mut Totals,
+    pub(crate) now_ms: u64,
 }
 
 impl Exits<'_> {
     /// Lets messages go for good.
     #[inline]
-    pub(super) fn remove(&mut self, leaving: Leaving<'_>, exit: Exit) {
+    pub fn remove(&mut self, leaving: Leaving<'_>, exit: Exit) {
         self.totals.gone.0[exit as usize] += match leaving {
             Leaving::One(log_ref) => {
                 self.live_entries.remove(log_ref.index);
@@ -66,7 +66,7 @@ impl Exits<'_> {
     }
 
     /// Turns the message into a dead letter if the queue has a dead-letter exchange, else removes it.
-    pub(super) fn dead_letter(&mut self, log_ref: LogRef, reason: Reason, failed: u32, modified: Option<Modified>) {
+    pub fn dead_letter(&mut self, log_ref: LogRef, reason: Reason, failed: u32, modified: Option<Modified>) {
         let (deaths, exit) = match reason {
             Reason::Rejected => (&mut self.totals.discarded, Exit::Rejected),
             Reason::Expired => (&mut self.totals.expired, Exit::Expired),
@@ -106,24 +106,9 @@ impl Balance {
     }
 }
 
-impl QueueMachine {
-    pub fn balance(&self) -> Balance {
-        Balance {
-            taken_in: self.totals.published.saturating_add(self.totals.diverted),
-            waiting: self.message_count(),
-            unsettled: self.unacked.len() as u64,
-            on_its_way: self.dead_letters_len(),
-            gone: self.totals.gone,
-        }
-    }
-
+impl Base {
     #[inline]
-    pub fn gone(&self) -> &Gone {
-        &self.totals.gone
-    }
-
-    #[inline]
-    pub(super) fn exits(&mut self) -> Exits<'_> {
+    pub fn exits(&mut self) -> Exits<'_> {
         let Self { config, dead_letters, live_entries, totals, now_ms, .. } = self;
         Exits { config, dead_letters, live_entries, totals, now_ms: *now_ms }
     }

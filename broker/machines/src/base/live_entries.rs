@@ -5,7 +5,7 @@
 use super::block_map::BlockMap;
 
 #[derive(Clone, Debug, Default)]
-pub(super) struct LiveEntries {
+pub struct LiveEntries {
     /// The number of messages by entry index. An entry without messages has no record. The entry that is being applied
     /// is added when it is closed.
     counts: BlockMap<u32>,
@@ -26,7 +26,7 @@ struct EntryCount {
 
 impl LiveEntries {
     /// Counts messages, given the log index of each. `None` if an index is 0.
-    pub(super) fn count(indexes: impl Iterator<Item = u64>) -> Option<Self> {
+    pub(crate) fn count(indexes: impl Iterator<Item = u64>) -> Option<Self> {
         let mut entries = Self::default();
         for index in indexes {
             if index == 0 {
@@ -43,31 +43,31 @@ impl LiveEntries {
     }
 
     /// Starts an entry. Messages that are added until [`LiveEntries::close`] belong to it.
-    pub(super) fn open(&mut self, index: u64) {
+    pub(crate) fn open(&mut self, index: u64) {
         assert_eq!(self.open.index, 0, "an entry is closed before the next one is opened");
         self.open = EntryCount { index, messages: 0 };
         self.had_messages = false;
     }
 
-    pub(super) fn add(&mut self) {
+    pub fn add(&mut self) {
         assert_ne!(self.open.index, 0, "a message belongs to the entry that is being applied");
         self.open.messages += 1;
         self.had_messages = true;
     }
 
     /// Like [`LiveEntries::add`], for the entry that is being applied or one that is live.
-    pub(super) fn add_to(&mut self, index: u64) {
+    pub fn add_to(&mut self, index: u64) {
         if index == self.open.index { self.add() } else { self.restore(index, 1) }
     }
 
     /// The index of the entry that is being applied.
-    pub(super) fn open_index(&self) -> u64 {
+    pub fn open_index(&self) -> u64 {
         self.open.index
     }
 
     /// Records that a message of the entry at `index` was removed.
     #[inline]
-    pub(super) fn remove(&mut self, index: u64) {
+    pub fn remove(&mut self, index: u64) {
         if index == self.removed.index {
             self.removed.messages += 1;
         } else {
@@ -78,7 +78,7 @@ impl LiveEntries {
 
     /// Removes all messages except the kept ones. `kept` yields the log index of each message to keep. The cost depends
     /// on the kept messages and on the entries, but not on the removed messages.
-    pub(super) fn keep_only(&mut self, kept: impl Iterator<Item = u64>) {
+    pub(crate) fn keep_only(&mut self, kept: impl Iterator<Item = u64>) {
         self.flush();
         let before = std::mem::take(&mut self.counts);
         self.open.messages = 0;
@@ -113,7 +113,7 @@ impl LiveEntries {
 
     /// Finishes the entry that is being applied. The read methods are not accurate between the start of an entry and
     /// this call.
-    pub(super) fn close(&mut self) {
+    pub(crate) fn close(&mut self) {
         self.flush();
         let EntryCount { index, messages } = std::mem::take(&mut self.open);
         if messages > 0 {
@@ -125,42 +125,42 @@ impl LiveEntries {
     }
 
     /// Adds messages to an entry that is not open.
-    pub(super) fn restore(&mut self, index: u64, messages: u32) {
+    pub(crate) fn restore(&mut self, index: u64, messages: u32) {
         let before = self.counts.get(index).copied().unwrap_or(0);
         self.counts.insert(index, before.saturating_add(messages));
     }
 
     /// The number of entries that hold messages.
-    pub(super) fn len(&self) -> usize {
+    pub fn len(&self) -> usize {
         self.counts.len()
     }
 
-    pub(super) fn is_live(&self, index: u64) -> bool {
+    pub fn is_live(&self, index: u64) -> bool {
         self.counts.get(index).is_some()
     }
 
     /// The indexes of all entries that hold messages, ascending.
-    pub(super) fn live(&self) -> impl Iterator<Item = u64> {
+    pub(crate) fn live(&self) -> impl Iterator<Item = u64> {
         self.counts.iter().map(|(index, _)| index)
     }
 
     /// Approximate memory use in bytes.
-    pub(super) fn memory(&self) -> usize {
+    pub(crate) fn memory(&self) -> usize {
         self.counts.memory()
     }
 
     /// Makes [`LiveEntries::take_freed`] return these entries too.
-    pub(super) fn free(&mut self, indexes: Vec<u64>) {
+    pub(crate) fn free(&mut self, indexes: impl IntoIterator<Item = u64>) {
         self.freed.extend(indexes);
     }
 
-    pub(super) fn take_freed(&mut self, out: &mut Vec<u64>) {
+    pub(crate) fn take_freed(&mut self, out: &mut Vec<u64>) {
         out.append(&mut self.freed);
     }
 
     /// The number of messages in each entry, ascending by index.
     #[cfg(test)]
-    pub(super) fn counts(&self) -> impl Iterator<Item = (u64, u32)> {
+    pub(crate) fn counts(&self) -> impl Iterator<Item = (u64, u32)> {
         self.counts.iter().map(|(index, count)| (index, *count))
     }
 }

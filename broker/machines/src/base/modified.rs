@@ -9,21 +9,14 @@ use bytes::{Bytes, BytesMut};
 use prost::Message as _;
 use warren_model::amqp10::Value;
 use warren_model::amqp10::message::merge_annotations;
-use warren_proto::queue::{Annotations, Modify};
-use warren_proto::record::{Outcome, Publish, Stored};
+use warren_proto::queue::Annotations;
+use warren_proto::record::{Publish, Stored};
 
-use super::QueueMachine;
-use super::details::TREE_ENTRY;
-use super::messages::Settlement;
-
-/// The memory for the annotations of all messages of a queue. Beyond it, messages are settled without new annotations.
-const QUEUE_BYTES_MAX: usize = 16 << 20;
-/// The longest delay: ten years, like the longest TTL.
-const DELAY_MS_MAX: u64 = 315_360_000_000;
+use super::TREE_ENTRY;
 
 /// The annotations that consumers of this queue have added to a message: an encoded AMQP 1.0 map.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Modified(pub(super) Arc<[u8]>);
+pub struct Modified(pub(crate) Arc<[u8]>);
 
 impl serde::Serialize for Modified {
     fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
@@ -56,7 +49,7 @@ impl Modified {
 
     /// A copy of a publish payload with these annotations; `None` if it is malformed.
     #[cold]
-    pub(super) fn annotate(&self, payload: &Bytes) -> Option<Bytes> {
+    pub(crate) fn annotate(&self, payload: &Bytes) -> Option<Bytes> {
         let stored = Stored::decode(payload).ok()?;
         let mut annotations = Annotations::decode(stored.annotations).ok()?;
         self.add_to(&mut annotations);
@@ -68,43 +61,13 @@ impl Modified {
     }
 
     /// Approximate memory use in bytes. The same on every platform, because a limit depends on it.
-    pub(super) fn memory(&self) -> usize {
+    pub(crate) fn memory(&self) -> usize {
         self.0.len() + 2 * TREE_ENTRY
     }
 }
 
 /// Merges two encoded maps. If the result is too large, only `new` is kept.
-fn merged(old: &[u8], new: &[u8]) -> Vec<u8> {
+pub(crate) fn merged(old: &[u8], new: &[u8]) -> Vec<u8> {
     let both = (!old.is_empty()).then(|| merge_annotations(old, new));
     both.filter(|both| Modified::fits(both)).unwrap_or_else(|| new.to_vec())
-}
-
-impl QueueMachine {
-    /// The publish payload of the message with this number, with what consumers have added to it.
-    pub fn annotated(&self, number: u64, payload: Bytes) -> Bytes {
-        let modified = self.attribute_index.modified(number);
-        modified.and_then(|modified| modified.annotate(&payload)).unwrap_or(payload)
-    }
-
-    /// Annotates and settles those of the messages that this session holds.
-    pub(super) fn modify(&mut self, slot: u32, modify: &Modify) {
-        let settlement = Settlement {
-            outcome: Outcome::modified(modify.is_failed, modify.is_undeliverable),
-            until_ms: modify.delivery_time_ms.min(self.now_ms.saturating_add(DELAY_MS_MAX)),
-        };
-        // Repeated keys are removed once, not for each message.
-        let new = &merge_annotations(&[], &modify.annotations);
-        for &seq in &modify.messages {
-            if self.unacked.get(seq).is_none_or(|unacked| unacked.session != slot) {
-                continue;
-            }
-            let used = self.attribute_index.modified_bytes() + self.dead_letters.modified_bytes();
-            if !new.is_empty() && used + new.len() <= QUEUE_BYTES_MAX {
-                let old = self.attribute_index.modified(seq).map_or(&[][..], |old| &old.0);
-                let modified = Modified(merged(old, new).into());
-                self.attribute_index.set_modified(seq, modified);
-            }
-            self.settle_matching(seq, seq, |_| true, settlement);
-        }
-    }
 }

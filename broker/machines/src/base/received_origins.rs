@@ -27,12 +27,12 @@ struct ReceivedFrom {
 }
 
 #[derive(Clone, Debug, Default, serde::Serialize, serde::Deserialize)]
-pub(super) struct ReceivedOrigins {
+pub(crate) struct ReceivedOrigins {
     queues: BTreeMap<u64, ReceivedFrom>,
 }
 
 impl ReceivedOrigins {
-    pub(super) fn contains(&self, origin: &Origin) -> bool {
+    pub(crate) fn contains(&self, origin: &Origin) -> bool {
         self.queues.get(&origin.group).is_some_and(|received| {
             let range = received.ranges.range(..=origin.id).next_back();
             origin.id < received.floor || range.is_some_and(|(_, last)| origin.id <= *last)
@@ -40,13 +40,13 @@ impl ReceivedOrigins {
     }
 
     /// Whether this is a dead letter that may have been received before, although it is not remembered.
-    pub(super) fn may_have_forgotten(&self, origin: &Origin) -> bool {
+    pub(crate) fn may_have_forgotten(&self, origin: &Origin) -> bool {
         origin.is_dead_letter()
             && self.queues.get(&origin.group).is_some_and(|received| origin.id < received.remembered_from)
     }
 
     #[inline]
-    pub(super) fn record(&mut self, origin: Option<Origin>, index: u64) {
+    pub(crate) fn record(&mut self, origin: Option<Origin>, index: u64) {
         let Some(origin) = origin else { return };
         let received = self.queues.entry(origin.group).or_default();
         received.index = index;
@@ -68,7 +68,7 @@ impl ReceivedOrigins {
         }
     }
 
-    pub(super) fn is_within_limits(&self) -> bool {
+    pub(crate) fn is_within_limits(&self) -> bool {
         self.queues.len() <= SOURCES_MAX && self.queues.values().all(|received| received.ranges.len() <= RANGES_MAX)
     }
 }

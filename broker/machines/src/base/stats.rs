@@ -1,9 +1,10 @@
 //! Read access to the machine's counters and settings.
 
 use warren_proto::queue;
-use warren_proto::record::{Exit, SessionId};
+use warren_proto::record::SessionId;
 
-use super::{Config, Gone, QueueMachine};
+use super::consumers::Consumer;
+use super::{Base, DeadLetter, Gone, LogRef, Session, TREE_ENTRY};
 
 /// Counts of one queue.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -86,7 +87,7 @@ pub struct LocalTotals {
     pub got_no_ack: u64,
     /// basic.get commands that found no ready message.
     pub got_empty: u64,
-    /// Messages counted as [`Exit::Acknowledged`] that were delivered in no-ack mode, so no client acknowledged them.
+    /// Messages counted as acknowledged that were delivered in no-ack mode, so no client acknowledged them.
     pub acked_no_ack: u64,
 }
 
@@ -105,55 +106,31 @@ pub struct ConsumerRow<'a> {
     pub is_active: bool,
 }
 
-impl QueueMachine {
+/// Statistics that need a pass over the queue's messages.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Details {
+    /// Where the oldest ready or unacked message is in the log; `None` for a stream.
+    pub head: Option<LogRef>,
+    /// Messages whose log entries are in memory; `None` for a stream.
+    pub cached: Option<Cached>,
+}
+
+/// Messages whose log entries are in memory.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+pub struct Cached {
+    /// The number of ready messages whose log entries are in memory.
+    pub ready: u64,
+    /// The number of unacked messages whose log entries are in memory.
+    pub unacked: u64,
+    /// Total size of the cached messages' publish payloads, in bytes.
+    pub bytes: u64,
+}
+
+impl Base {
     /// The number of deliveries since the queue was created, to consumers and by basic.get.
     #[inline]
     pub fn delivered_total(&self) -> u64 {
         self.totals.delivered + self.totals.got
-    }
-
-    /// The term of the last applied entry.
-    #[inline]
-    pub fn term(&self) -> u64 {
-        self.term
-    }
-
-    /// How often a message was taken from the ready ones since the queue was created, or more: some of the expired and
-    /// purged messages were not ready.
-    #[inline]
-    pub(super) fn taken_total(&self) -> u64 {
-        self.delivered_total()
-            + self.totals.expired
-            + self.totals.overflowed
-            + self.totals.gone[Exit::Purged]
-            + self.totals.gone[Exit::Lost]
-    }
-
-    /// The number of ready messages.
-    #[inline]
-    pub fn ready_len(&self) -> u64 {
-        self.ready.len() as u64
-    }
-
-    /// The settings in force.
-    #[inline]
-    pub fn config(&self) -> &Config {
-        &self.config
-    }
-
-    /// The settings that the queue was declared with.
-    pub fn declared(&self) -> &Config {
-        &self.declared
-    }
-
-    /// The sessions that have sent commands and have not ended, ascending.
-    pub fn sessions(&self) -> impl Iterator<Item = SessionId> {
-        self.session_slots.keys().copied()
-    }
-
-    /// The sequence number of a session's last applied command; 0 if the session is unknown.
-    pub fn last_seq(&self, session: SessionId) -> u64 {
-        self.session_slots.get(&session).map_or(0, |slot| self.sessions[*slot].last_seq)
     }
 
     /// The consumers that are not cancelled, in the order of attachment.
@@ -169,43 +146,12 @@ impl QueueMachine {
         })
     }
 
-    /// The queue's totals at the time when this replica started, and the replica's local counts since then.
-    #[inline]
-    pub fn local_totals(&self) -> (&Totals, &LocalTotals) {
-        (&self.initial_totals, &self.local_totals)
-    }
-
-    /// Whether the queue was deleted. Only its dead letters are left then.
-    #[inline]
-    pub fn has_ended(&self) -> bool {
-        self.ended
-    }
-
-    /// [`Stats::log_bytes`], the dead letters' size, and about what the sessions of an MQTT store add to a snapshot.
-    pub fn log_bytes(&self) -> u64 {
-        self.stats().log_bytes()
-            + self.dead_letters.bytes()
-            + 128 * self.store().map_or(0, |store| store.sessions_len().0 as u64)
-    }
-
-    /// The current counts.
-    pub fn stats(&self) -> Stats {
-        Stats {
-            ready: self.stream.as_ref().map_or(self.ready.len() as u64, |stream| stream.len()),
-            unacked: self.unacked.len() as u64,
-            delayed: self.delayed.len() as u64,
-            dead_letters: self.dead_letters.len() as u64,
-            ready_bytes: match &self.stream {
-                None => self.ready.bytes(),
-                Some(stream) => stream.bytes(),
-            },
-            unacked_bytes: self.unacked_bytes,
-            dead_letter_bytes: self.dead_letters.bytes(),
-            offsets: self.stream.as_ref().map(|stream| (stream.first(), stream.next())),
-            consumers: self.consumers.len() as u64,
-            sessions: self.session_slots.len() as u64,
-            ended: self.ended,
-            totals: self.totals,
-        }
+    /// What the base points to, approximately, in bytes.
+    pub(crate) fn memory(&self) -> usize {
+        self.live_entries.memory()
+            + self.dead_letters.modified_bytes()
+            + self.dead_letters.len() * (size_of::<DeadLetter>() + TREE_ENTRY)
+            + self.session_slots.len() * (size_of::<Session>() + 2 * TREE_ENTRY)
+            + self.consumers.len() * size_of::<Consumer>()
     }
 }

@@ -42,7 +42,7 @@ impl QueueClient {
             match &reply.kind {
                 Some(Reply::Handover(handover)) => self.fence(events, handover.term, now_ms),
                 Some(Reply::Forgotten(_)) => out.push(QueueNotice::Forgotten),
-                Some(Reply::Mqtt(_)) if *seq == 0 => out.push(QueueNotice::Ousted),
+                Some(Reply::Answer(notice)) if *seq == 0 => out.push(QueueNotice::Told(notice.clone())),
                 Some(
                     Reply::Cancelled(_) | Reply::GetAgain(_) | Reply::GetOk(_) | Reply::Resynced(_) | Reply::Read(_),
                 ) => {}
@@ -276,7 +276,7 @@ impl QueueClient {
             (RequestKind::Cancel(consumer), _) => self.end_consumer(consumer),
             (RequestKind::Get, _) => self.reads.expects_messages = false,
             (
-                RequestKind::Purge | RequestKind::Stat | RequestKind::Use | RequestKind::Delete | RequestKind::Mqtt(_),
+                RequestKind::Purge | RequestKind::Stat | RequestKind::Use | RequestKind::Delete | RequestKind::Call(_),
                 _,
             ) => {}
         }

@@ -185,12 +185,12 @@ fn perform_allowed(mut edit: Edit<'_>, change: Change) -> Result<Outcome, Refusa
             }
         }
         Change::DeclareQueue(declare) => return declare_queue(edit, declare),
-        Change::DeclareStore { vhost, placement } => {
+        Change::DeclareStore { vhost, name, placement } => {
             if !matches!(&placement, Placement::Replicated { replicas, .. } if !replicas.is_empty()) {
                 return Err(Refusal::Malformed("a store without replicas"));
             }
-            if edit.catalog.space(&vhost)?.store.is_none() {
-                edit.add_store(vhost, placement);
+            if !edit.catalog.space(&vhost)?.stores.contains_key(&name) {
+                edit.add_store(vhost, name, placement);
             }
         }
         Change::DeleteQueue { group } => edit.end_queue(group),
@@ -379,7 +379,7 @@ fn declare_queue(mut edit: Edit<'_>, declare: DeclareQueue) -> Result<Outcome, R
         check_alive(edit.catalog, NodeIncarnation { node: owner.node, incarnation: owner.incarnation })?;
     }
     let space = edit.catalog.space(&declare.vhost)?;
-    // Without its inbox, a node could serve no clean MQTT subscriber. It has only one in each virtual host.
+    // Without its inbox, a node could serve none of its subscribers. It has only one in each virtual host.
     let is_inbox = matches!(declare.placement, Placement::Transient { home } if declare.exclusive_owner == Some(home.inbox_owner()));
     if let Some(max) = space.vhost.limits.queues_max().filter(|_| !is_inbox)
         && space.queues.len() as u64 >= max

@@ -1,6 +1,5 @@
 //! The commands of the metadata machine. These types are also the format of its log: see `codec.rs`.
 
-use crate::auth::{PasswordHash, Setter};
 use serde::{Deserialize, Serialize};
 use warren_model::name::{ExchangeName, QueueName, RoutingKey, UserName, VhostName};
 use warren_model::types::Table;
@@ -13,6 +12,7 @@ use super::limits::Limits;
 use super::migration::Migration;
 use super::objects::{Destination, NodeIncarnation, Placement, Wish};
 use super::policy::SetPolicy;
+use crate::auth::{PasswordHash, Setter};
 
 /// A change of the metadata. Proposed anywhere, applied everywhere.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -58,9 +58,10 @@ pub enum Change {
     DeclareExchange(DeclareExchange),
     DeleteExchange(DeleteExchange),
     DeclareQueue(DeclareQueue),
-    /// Creates the vhost's MQTT store, unless it exists.
+    /// Creates a protocol's store, unless it exists.
     DeclareStore {
         vhost: VhostName,
+        name: QueueName,
         placement: Placement,
     },
     /// Removes a queue with all that it holds, even an [ended](super::Purpose::Ended) one. Also succeeds if it does not exist.

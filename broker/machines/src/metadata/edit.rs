@@ -2,9 +2,8 @@
 
 use std::sync::Arc;
 
-use crate::queue_settings::Duty;
 use warren_model::exchange::{self, Target};
-use warren_model::name::{ExchangeName, UserName, VhostName};
+use warren_model::name::{ExchangeName, QueueName, UserName, VhostName};
 use warren_model::types::table::PackedTable;
 use warren_proto::record::SessionId;
 use warren_proto::{GroupId, NodeId};
@@ -70,7 +69,8 @@ impl Edit<'_> {
         let Some(space) = self.catalog.vhosts.remove(name) else {
             return;
         };
-        let hidden = space.store.iter().chain(&space.ended).filter_map(|group| self.catalog.groups.get(group).cloned());
+        let hidden =
+            space.stores.values().chain(&space.ended).filter_map(|group| self.catalog.groups.get(group).cloned());
         for queue in space.queues.values().chain(&Vec::from_iter(hidden)) {
             self.forget_queue(queue);
         }
@@ -215,10 +215,10 @@ impl Edit<'_> {
         self.routes_changed();
     }
 
-    pub(super) fn add_store(&mut self, vhost: VhostName, placement: Placement) {
+    pub(super) fn add_store(&mut self, vhost: VhostName, name: QueueName, placement: Placement) {
         if let Some(space) = self.catalog.vhosts.get_mut(&*vhost) {
-            space.store = Some(self.id);
-            self.add_hidden_queue(Queue::store(self.id, vhost, placement));
+            space.stores.insert(name.clone(), self.id);
+            self.add_hidden_queue(Queue::store(self.id, vhost, &name, placement));
         }
     }
 
@@ -232,7 +232,7 @@ impl Edit<'_> {
     pub(super) fn add_queue(&mut self, declare: DeclareQueue, configured: Option<u64>) -> Option<Arc<Queue>> {
         let kind = Kind::of(&declare.arguments);
         let (policies, settings) = if declare.exclusive_owner.is_some_and(|owner| owner.id == 0) {
-            (Default::default(), Arguments { duty: Duty::Inbox, ..Arguments::default() })
+            Default::default()
         } else {
             let policies = self.catalog.policies_of_queue(&declare.vhost, kind, &declare.name);
             let settings = policies.settings(kind, &declare.arguments);
@@ -314,7 +314,7 @@ impl Edit<'_> {
         let Some(space) = self.catalog.vhosts.get_mut(&*queue.vhost) else {
             return;
         };
-        if space.store.take_if(|store| *store == group).is_some() {
+        if queue.purpose == Purpose::Store && space.stores.remove(&queue.name).is_some() {
             return self.forget_queue(&queue);
         }
         // An exchange's hidden queue is only deleted with its exchange.

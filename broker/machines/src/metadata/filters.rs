@@ -1,4 +1,4 @@
-//! The filters of an inbox: the binding keys that a node's clean MQTT sessions subscribe to.
+//! The filters of an inbox: the binding keys that a node's sessions subscribe to.
 //!
 //! An inbox's few bindings may be wider than its subscriptions. Routing narrows them with the filters, so every node knows
 //! whether anybody wants a message. Unlike a binding, a filter takes little more than its text, and many change at once.
@@ -8,7 +8,7 @@ use std::ops::Bound;
 use imbl::OrdSet;
 use serde::{Deserialize, Serialize};
 use warren_model::exchange::Work;
-use warren_model::mqtt::patterns::{self, SEARCH_STEPS};
+use warren_model::exchange::patterns::{self, SEARCH_STEPS};
 use warren_model::name::RoutingKey;
 use warren_proto::GroupId;
 

@@ -5,8 +5,6 @@
 use std::collections::BTreeSet;
 use std::{fmt, sync::Arc};
 
-use crate::auth::PasswordHash;
-use crate::queue_settings::Duty;
 use arc_swap::ArcSwap;
 use serde::{Deserialize, Serialize};
 use warren_model::exchange::{self, Matcher, Target};
@@ -21,6 +19,7 @@ use super::limits::Limits;
 use super::migration::Migration;
 use super::policy::EffectivePolicies;
 use super::refusal::Refusal;
+use crate::auth::PasswordHash;
 
 /// The size limit for a recent-history exchange's messages. Every newly bound destination gets a copy of them.
 const HISTORY_BYTES_MAX: u64 = 64 << 20;
@@ -33,7 +32,7 @@ pub struct NodeIncarnation {
 }
 
 impl NodeIncarnation {
-    /// The owner of the incarnation's MQTT inboxes. No connection has this number, so they are locked for all.
+    /// The owner of the incarnation's inboxes. No connection has this number, so they are locked for all.
     pub fn inbox_owner(self) -> SessionId {
         SessionId { node: self.node, incarnation: self.incarnation, id: 0 }
     }
@@ -98,7 +97,7 @@ pub enum Purpose {
     Delays,
     /// Holds the latest messages of the recent-history exchange of the same name.
     History,
-    /// Holds the MQTT sessions and the retained messages of its vhost.
+    /// Holds what a protocol keeps for its vhost. Its name says which machine it has.
     Store,
     /// Was deleted, and holds its dead letters until their targets have them. Another queue may have its name.
     Ended,
@@ -135,9 +134,6 @@ pub struct Queue {
 }
 
 impl Queue {
-    /// What operators call a vhost's MQTT store.
-    pub const STORE_NAME: &str = "amq.mqtt.store";
-
     /// The hidden queue of an exchange.
     ///
     /// A delayed exchange's queue dead-letters due messages, at least once, through the exchange's own bindings. A
@@ -167,15 +163,14 @@ impl Queue {
         Self::hidden(exchange.id, exchange.vhost.clone(), &exchange.name, (purpose, kind, settings), placement)
     }
 
-    /// A vhost's MQTT store.
-    pub(super) fn store(group: GroupId, vhost: VhostName, placement: Placement) -> Self {
+    /// A protocol's store.
+    pub(super) fn store(group: GroupId, vhost: VhostName, name: &str, placement: Placement) -> Self {
         let settings = Arguments {
-            duty: Duty::Store,
             dead_letter_strategy: DeadLetterStrategy::AtLeastOnce,
             overflow: Overflow::RejectPublish,
             ..Arguments::default()
         };
-        Self::hidden(group, vhost, Self::STORE_NAME, (Purpose::Store, Kind::Classic, settings), placement)
+        Self::hidden(group, vhost, name, (Purpose::Store, Kind::Classic, settings), placement)
     }
 
     fn hidden(
@@ -217,9 +212,10 @@ impl Queue {
         self.purpose == Purpose::History
     }
 
-    /// Whether this is a node's inbox for clean MQTT sessions.
+    /// Whether this is an inbox: a protocol's queue that passes its messages on to a node's sessions. Its name says which machine it
+    /// has.
     pub fn is_inbox(&self) -> bool {
-        self.settings.duty == Duty::Inbox
+        self.exclusive_owner.is_some_and(|owner| owner.id == 0)
     }
 
     /// Whether the queue was deleted, and only hands its dead letters on.
@@ -228,7 +224,7 @@ impl Queue {
         self.purpose == Purpose::Ended
     }
 
-    /// Whether this is the hidden queue of an exchange, an MQTT store, or an ended queue.
+    /// Whether this is the hidden queue of an exchange, a protocol's store, or an ended queue.
     #[inline]
     pub fn is_hidden(&self) -> bool {
         self.purpose != Purpose::Clients

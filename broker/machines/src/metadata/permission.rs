@@ -3,11 +3,11 @@
 
 use std::collections::BTreeMap;
 
-pub use crate::auth::Access;
 use warren_model::name::ExchangeName;
 use warren_model::pattern::{self, Pattern};
 
 use super::refusal::Refusal;
+pub use crate::auth::Access;
 
 const CLIENT_ID: &str = "{client_id}";
 
@@ -134,7 +134,7 @@ impl TopicPermissions {
         permission.is_none_or(|permission| permission.allows(access, routing_key))
     }
 
-    /// The permissions of the user's MQTT client with this id; `None` if they do not depend on the id.
+    /// The permissions of the user's client with this id; `None` if they do not depend on the id.
     pub fn of_client(&self, user: &str, vhost: &str, client_id: &str) -> Option<Self> {
         fn texts(permission: &TopicPermission) -> [&str; 2] {
             [&permission.write.text, &permission.read.text]

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
-use warren_model::name::VhostName;
+use warren_model::name::{QueueName, VhostName};
 use warren_proto::machine::RestoreError;
 use warren_proto::{GroupId, NodeId, version};
 
@@ -72,6 +72,7 @@ enum Row {
         skipped_entries: Vec<u64>,
     },
     Store {
+        name: QueueName,
         group: GroupId,
         vhost: VhostName,
         placement: Placement,
@@ -172,9 +173,9 @@ pub(super) fn write(catalog: &Catalog) -> Vec<Bytes> {
             skipped_entries: queue.skipped_entries.clone(),
         });
     }
-    for store in catalog.vhosts.keys().filter_map(|vhost| catalog.store(vhost)) {
-        let Queue { group, vhost, placement, skipped_entries, .. } = Queue::clone(store);
-        out.push(Row::Store { group, vhost, placement, skipped_entries });
+    for store in catalog.vhosts.keys().flat_map(|vhost| catalog.stores(vhost)) {
+        let Queue { group, vhost, name, placement, skipped_entries, .. } = Queue::clone(store);
+        out.push(Row::Store { group, vhost, name, placement, skipped_entries });
     }
     for binding in catalog.vhosts.values().flat_map(|space| space.bindings.values()) {
         out.push(Row::Binding(binding.to_bind(), binding.number));
@@ -334,10 +335,10 @@ fn read_row(catalog: &mut Catalog, row: Row) -> Result<(), Error> {
                 edit.end_queue(group);
             }
         }
-        Row::Store { group, vhost, placement, skipped_entries } => {
+        Row::Store { group, vhost, name, placement, skipped_entries } => {
             edit.catalog.space(&vhost)?;
             edit.id = group;
-            edit.add_store(vhost, placement);
+            edit.add_store(vhost, name, placement);
             let store = edit.catalog.queue_by_group(group).cloned().ok_or(Error::Order)?;
             edit.skip_entries(&store, skipped_entries);
         }

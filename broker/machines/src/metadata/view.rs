@@ -8,7 +8,6 @@ use std::ops::Bound;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use crate::auth::LoginAttempt;
 use arc_swap::ArcSwap;
 use imbl::{OrdMap, OrdSet};
 use rustc_hash::FxHashSet;
@@ -30,6 +29,7 @@ use super::policy::{EffectivePolicies, Policy};
 use super::refusal::Refusal;
 use super::requests::Requests;
 use super::{Claim, Effect, Parameter};
+use crate::auth::LoginAttempt;
 
 /// Why a message cannot be routed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -224,8 +224,8 @@ pub(super) struct VhostContents {
     pub(super) policies: OrdMap<(bool, String), Arc<Policy>>,
     pub(super) exchanges: OrdMap<ExchangeName, Arc<Exchange>>,
     pub(super) queues: OrdMap<QueueName, Arc<Queue>>,
-    /// The group of the vhost's MQTT store, once a client has needed it.
-    pub(super) store: Option<GroupId>,
+    /// The groups of the protocols' stores that clients have needed.
+    pub(super) stores: OrdMap<QueueName, GroupId>,
     /// The groups of the [ended](Queue::is_ended) queues.
     pub(super) ended: OrdSet<GroupId>,
     pub(super) bindings: OrdMap<BindingKey, Arc<Binding>>,
@@ -420,9 +420,14 @@ impl Catalog {
         self.vhosts.get(vhost).into_iter().flat_map(|space| &space.ended).filter_map(|group| self.groups.get(group))
     }
 
-    /// The hidden queue with the vhost's MQTT sessions and retained messages, once a client has needed it.
-    pub fn store(&self, vhost: &str) -> Option<&Arc<Queue>> {
-        self.groups.get(&self.vhosts.get(vhost)?.store?)
+    /// A protocol's store, once a client has needed it.
+    pub fn store(&self, vhost: &str, name: &str) -> Option<&Arc<Queue>> {
+        self.groups.get(self.vhosts.get(vhost)?.stores.get(name)?)
+    }
+
+    pub fn stores(&self, vhost: &str) -> impl Iterator<Item = &Arc<Queue>> {
+        let stores = self.vhosts.get(vhost).into_iter().flat_map(|space| space.stores.values());
+        stores.filter_map(|group| self.groups.get(group))
     }
 
     /// Returns the queue, or a not-found refusal (404) for the client.

@@ -4,10 +4,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem::{size_of, take};
 
-use super::Modified;
-use super::block_map::BlockMap;
-use super::details::TREE_ENTRY;
 use super::disposal::dispose;
+use crate::base::block_map::BlockMap;
+use crate::base::{Modified, TREE_ENTRY};
 
 /// The attributes of one message.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]

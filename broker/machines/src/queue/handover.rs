@@ -25,11 +25,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
-use warren_proto::queue::{self, reply::Kind as ReplyKind};
+use warren_proto::queue;
 use warren_proto::record::{Exit, SessionId};
 
 use super::ready::Message;
-use super::{Effect, Leaving, LogRef, QueueMachine, Unacked};
+use super::{QueueMachine, Unacked};
+use crate::base::sessions::disconnect;
+use crate::base::{Effect, Leaving, LogRef, Rules as _};
 
 /// The largest lease, in messages. It bounds the work of a handover, and how many messages one can mark as redelivered
 /// that nobody has got.
@@ -47,12 +49,6 @@ pub(super) struct Handover {
     pub(super) is_in_doubt: bool,
     /// Whether the queue was purged. The leased messages that nobody claims are then removed at the end.
     pub(super) is_purged: bool,
-}
-
-impl Handover {
-    pub(super) fn session_ended(&mut self, session: SessionId) {
-        self.is_in_doubt |= self.awaited.remove(&session);
-    }
 }
 
 impl QueueMachine {
@@ -78,16 +74,15 @@ impl QueueMachine {
     /// Ends the previous leader's lease, and starts a handover if that leader may have delivered anything early.
     pub(super) fn begin_handover(&mut self, out: &mut Vec<Effect>) {
         let lease = std::mem::take(&mut self.lease);
-        let skipped = if lease.speculates && !self.ended { self.ready.skip_unused(LEASE_MAX) } else { Vec::new() };
+        let skipped = if lease.speculates && !self.base.ended { self.ready.skip_unused(LEASE_MAX) } else { Vec::new() };
         if skipped.is_empty() && (lease.messages == 0 || self.ready.is_empty()) {
             return;
         }
         let mut handover = Handover { skipped, ..Handover::default() };
-        for slot in self.session_slots.values() {
-            let session = &mut self.sessions[*slot];
-            if session.is_receiver {
-                session.unfenced_term = self.term;
-                handover.awaited.insert(session.id);
+        for slot in self.base.session_slots.values() {
+            if self.receivers[*slot].is_receiver {
+                self.receivers[*slot].unfenced_term = self.base.term;
+                handover.awaited.insert(self.base.sessions[*slot].id);
             }
         }
         if handover.awaited.is_empty() {
@@ -100,31 +95,14 @@ impl QueueMachine {
             handover.leased.insert(seq, false);
         }
         assert!(self.handover.is_none(), "there is no lease during a handover, so no second one begins");
-        self.consumers.suspend_all();
+        self.base.consumers.suspend_all();
         self.handover = Some(Box::new(handover));
-        self.repeat_handover(out);
-    }
-
-    /// Asks all sessions that the handover waits for. An MQTT store tells those that another connection waits for.
-    pub fn repeat_handover(&self, out: &mut Vec<Effect>) {
-        self.repeat_oustings(out);
-        for session in self.awaited_sessions().into_iter().flatten() {
-            self.ask_to_fence(self.session_slots[&session], out);
-        }
-    }
-
-    /// Tells a session of the handover that it has not answered, if there is one.
-    #[inline]
-    pub(super) fn ask_to_fence(&self, slot: u32, out: &mut Vec<Effect>) {
-        let term = self.sessions[slot].unfenced_term;
-        if term > 0 {
-            self.reply(slot, 0, ReplyKind::Handover(queue::Handover { term }), out);
-        }
+        self.repeat_notices(out);
     }
 
     /// Records the claimed deliveries that the log does not have. Without a change of leader, it has them all.
     pub(super) fn claim(&mut self, slot: u32, claims: &[queue::Claim]) {
-        if self.sessions[slot].unfenced_term == 0 {
+        if self.receivers[slot].unfenced_term == 0 {
             return;
         }
         for claim in claims {
@@ -135,9 +113,9 @@ impl QueueMachine {
     }
 
     fn claim_one(&mut self, slot: u32, claim: &queue::Claim, delivery: u64, seq: u64) {
-        let consumer = self.sessions[slot].consumers.get(&claim.consumer).copied();
+        let consumer = self.base.sessions[slot].consumers.get(&claim.consumer).copied();
         if let Some(consumer) = consumer {
-            let consumer = self.consumers.get_mut(consumer);
+            let consumer = self.base.consumers.get_mut(consumer);
             if delivery <= consumer.last_id {
                 return;
             }
@@ -148,7 +126,7 @@ impl QueueMachine {
         };
         if let Some(consumer) = consumer {
             // The consumer is suspended, so its place in the rotation cannot change.
-            self.consumers.get_mut(consumer).unsettled += 1;
+            self.base.consumers.get_mut(consumer).unsettled += 1;
             self.delivered_to_consumer(seq, Unacked::new(message, slot, consumer, delivery));
         } else {
             // If the consumer was cancelled before the delivery arrived, its session holds the message as if it had got
@@ -164,7 +142,7 @@ impl QueueMachine {
         let handover = self.handover.as_mut()?;
         if handover.skipped.iter().any(|numbers| numbers.contains(&seq)) && self.unacked.get(seq).is_none() {
             handover.is_in_doubt = true;
-            self.totals.published += 1;
+            self.base.totals.published += 1;
             return Some(Message::default());
         }
         let is_claimed = handover.leased.get_mut(&seq)?;
@@ -177,7 +155,7 @@ impl QueueMachine {
 
     /// Adds the message of a publish that may have reached the leaders from `term` on, and returns its number.
     pub(super) fn push_resent(&mut self, log_ref: LogRef, priority: Option<u8>, term: u64) -> u64 {
-        let handover = self.handover.as_mut().filter(|handover| !handover.skipped.is_empty() && term < self.term);
+        let handover = self.handover.as_mut().filter(|handover| !handover.skipped.is_empty() && term < self.base.term);
         // The end of the handover decides, unless it would remove the message for an earlier purge.
         let is_marked = term < self.doubted_term || handover.as_ref().is_some_and(|handover| handover.is_purged);
         if !is_marked && handover.is_none() {
@@ -192,24 +170,17 @@ impl QueueMachine {
     }
 
     /// Handles a session's answer to the handover that began in `term`.
-    pub(super) fn fenced(&mut self, slot: u32, term: u64, out: &mut Vec<Effect>) {
-        let session = &mut self.sessions[slot];
-        if session.unfenced_term != term {
+    pub(super) fn fenced(&mut self, slot: u32, term: u64) {
+        if self.receivers[slot].unfenced_term != term {
             return;
         }
-        session.unfenced_term = 0;
+        self.receivers[slot].unfenced_term = 0;
+        let session = &self.base.sessions[slot];
         for consumer in session.consumers.values() {
-            self.consumers.resume(*consumer);
+            self.base.consumers.resume(*consumer);
         }
         if let Some(handover) = &mut self.handover {
             handover.awaited.remove(&session.id);
-        }
-        self.end_handover_if_answered(out);
-    }
-
-    pub(super) fn end_handover_if_answered(&mut self, out: &mut Vec<Effect>) {
-        if self.handover.as_ref().is_some_and(|handover| handover.awaited.is_empty()) {
-            self.end_handover(out);
         }
     }
 
@@ -218,7 +189,7 @@ impl QueueMachine {
         let Some(handover) = self.handover.take() else { return };
         let is_unknown = handover.is_in_doubt || !handover.awaited.is_empty();
         if is_unknown && !handover.skipped.is_empty() {
-            self.doubted_term = self.term;
+            self.doubted_term = self.base.term;
         }
         // The priority of the nearest later message that was claimed.
         let mut overtaken = None;
@@ -227,11 +198,11 @@ impl QueueMachine {
             if is_claimed {
                 overtaken = priority;
             } else if let Some(mut message) = self.ready.remove(seq) {
-                self.packet_ids.iter_mut().filter(|_| is_unknown).for_each(|it| _ = it.returned.insert(seq));
+                self.receipts.iter_mut().filter(|_| is_unknown).for_each(|it| _ = it.returned.insert(seq));
                 if handover.is_purged {
                     self.attribute_index.mark_not_ready(seq);
                     self.attribute_index.remove(seq);
-                    self.exits().remove(Leaving::One(message.log_ref), Exit::Purged);
+                    self.base.exits().remove(Leaving::One(message.log_ref), Exit::Purged);
                     continue;
                 }
                 // A message is also marked if a later one has overtaken it: first deliveries are always in order.
@@ -242,9 +213,9 @@ impl QueueMachine {
             }
         }
         if !handover.leased.is_empty() {
-            // An MQTT connection must not get a message twice, so one that may have unclaimed messages has to end.
-            let devices = self.consumers.of_bridge(warren_model::mqtt::NO_BRIDGE).into_keys();
-            self.disconnect(devices.filter(|slot| self.sessions[*slot].unfenced_term > 0).collect(), out);
+            // The connection of a client that resumes its deliveries must not get a message twice, so one that may have unclaimed messages has to end.
+            let resumed = self.base.consumers.of_bridge(queue::BridgeOwner::CLIENT).into_keys();
+            disconnect(self, resumed.filter(|slot| self.receivers[*slot].unfenced_term > 0).collect(), out);
         }
         self.expire();
         self.deliver_ready(out);

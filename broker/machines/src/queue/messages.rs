@@ -1,16 +1,25 @@
 //! What happens to a message: publishing, delivery, settlement, requeueing, expiry, length limits, dead-lettering.
 
+use warren_model::amqp10::message::merge_annotations;
 use warren_model::message::{self, deduplication_key};
+use warren_proto::queue::Modify;
 use warren_proto::record::{Command, Exit, NumberRange, Origin, Outcome, Speculation, Stored, system};
 
 use super::attribute_index::Attributes;
-use super::commands::more_waits_effect;
 use super::delayed::DelayedMessage;
-use super::exits::{Exits, Leaving};
 use super::ready::Message;
-use super::{Arguments, Effect, IDLE_CHECK_MIN_MS, Kind, LogRef, Overflow, QueueMachine, Reason, Unacked};
+use super::{IDLE_CHECK_MIN_MS, QueueMachine, Unacked};
+use crate::base::commands::{self, more_waits_effect};
+use crate::base::exits::Exits;
+use crate::base::modified::merged;
+use crate::base::{Arguments, Arrival, Base, Effect, Kind, Leaving, LogRef, Modified, Overflow, Reason, Rules as _};
 
-/// The messages and bytes by which an MQTT store's dead letters may exceed a length limit. Their publishers cannot be
+/// The memory for the annotations of all messages of a queue. Beyond it, messages are settled without new annotations.
+const QUEUE_BYTES_MAX: usize = 16 << 20;
+/// The longest delay: ten years, like the longest TTL.
+const DELAY_MS_MAX: u64 = 315_360_000_000;
+
+/// The messages and bytes by which the dead letters of a protocol's store may exceed a length limit. Their publishers cannot be
 /// refused any more. If they waited in the store, later ones would pass them, and its next leader would route them anew.
 const STORE_OVERSHOOT: (u64, u64) = (4_096, 64 << 20);
 
@@ -32,80 +41,70 @@ impl From<Outcome> for Settlement {
 impl QueueMachine {
     /// Adds a published message, unless it is a duplicate. Returns false if the queue refuses it.
     #[inline]
-    pub(super) fn publish(
-        &mut self,
-        log_ref: LogRef,
-        message: &Stored<'_>,
-        payload: &[u8],
-        speculation: Option<Speculation>,
-    ) -> bool {
+    pub(super) fn take_in(&mut self, arrival: &Arrival<'_>) -> bool {
+        let &Arrival { log_ref, payload, stored: ref message, speculation } = arrival;
         let origin = message.origin.filter(|_| !message.is_moved);
         if let Some(origin) = &origin
-            && self.received_origins.contains(origin)
+            && self.base.received_origins.contains(origin)
         {
             return true;
         }
-        let may_be_repeat = origin.is_some_and(|origin| self.received_origins.may_have_forgotten(&origin));
+        let may_be_repeat = origin.is_some_and(|origin| self.base.received_origins.may_have_forgotten(&origin));
         let note = message::bridge_note(message).filter(|_| !message.is_moved);
         let (needs_consumer, is_retry, is_migrated) =
             note.map(|note| (note.needs_consumer, note.is_retry, note.is_migrated)).unwrap_or_default();
-        if let Some(stream) = &mut self.stream {
-            self.received_origins.record(origin, log_ref.index);
-            stream.append(log_ref);
-            self.totals.published += 1;
-            self.totals.migrated += u64::from(is_migrated);
-            return true;
-        }
         // During a salvage, settled messages are still here. They must not keep out one that was confirmed.
-        let is_salvaged = self.salvage_since.is_some();
+        let is_salvaged = self.base.salvage_since.is_some();
         let is_dead_letter = message.dead_letter().is_some();
-        let mut key = if self.config.settings.deduplicates && !is_salvaged { deduplication_key(payload) } else { 0 };
+        let mut key =
+            if self.base.config.settings.deduplicates && !is_salvaged { deduplication_key(payload) } else { 0 };
         if key > 0 && self.attribute_index.has_key(key) {
             // During a handover the key may belong to a message that is expired or purged, and only waits for the end.
-            let has_due = self.attribute_index.has_due(self.now_ms);
+            let has_due = self.attribute_index.has_due(self.base.now_ms);
             if !self.handover.as_ref().is_some_and(|handover| handover.is_purged || has_due) {
-                self.received_origins.record(origin, log_ref.index);
-                self.totals.diverted += 1;
-                self.exits().remove(Leaving::Untracked(1), Exit::Duplicate);
+                self.base.received_origins.record(origin, log_ref.index);
+                self.base.totals.diverted += 1;
+                self.base.exits().remove(Leaving::Untracked(1), Exit::Duplicate);
                 return true;
             } else if !is_dead_letter {
-                self.totals.refused += 1;
+                self.base.totals.refused += 1;
                 return false;
             }
             // A refusal could end a dead letter.
             key = 0;
         }
         if !is_salvaged
-            && ((needs_consumer && self.consumers.len() == 0) || (!is_dead_letter && self.is_full_of_dead_letters()))
+            && ((needs_consumer && self.base.consumers.len() == 0)
+                || (!is_dead_letter && self.is_full_of_dead_letters()))
         {
-            self.totals.refused += 1;
+            self.base.totals.refused += 1;
             return false;
         }
         let size = self.size(payload);
         // The old broker has confirmed a migrated message, perhaps beyond the limit. It must push no other out.
-        let may_refuse = self.config.settings.refuses_when_full() != is_migrated;
+        let may_refuse = self.base.config.settings.refuses_when_full() != is_migrated;
         if !is_salvaged && may_refuse && self.exceeds_limit(size, origin) {
-            let Arguments { overflow, dead_letter_exchange, .. } = &self.config.settings;
+            let Arguments { overflow, dead_letter_exchange, .. } = &self.base.config.settings;
             if *overflow == Overflow::RejectPublishDlx
                 && dead_letter_exchange.is_some()
                 && !(message.is_moved || is_retry)
             {
-                self.live_entries.add();
-                self.totals.diverted += 1;
-                let number = self.dead_letters.next();
-                self.exits().dead_letter(log_ref, Reason::MaxLen, 0, None);
+                self.base.live_entries.add();
+                self.base.totals.diverted += 1;
+                let number = self.base.dead_letters.next();
+                self.base.exits().dead_letter(log_ref, Reason::MaxLen, 0, None);
                 self.add_dead_letter_to_cuts(number);
                 // If its source queue sent it again, each attempt would make another dead letter.
                 if is_dead_letter {
-                    self.received_origins.record(origin, log_ref.index);
+                    self.base.received_origins.record(origin, log_ref.index);
                     return true;
                 }
             }
-            self.totals.refused += 1;
+            self.base.totals.refused += 1;
             return false;
         }
-        self.received_origins.record(origin, log_ref.index);
-        let priority = self.config.level(message.priority);
+        self.base.received_origins.record(origin, log_ref.index);
+        let priority = self.base.config.level(message.priority);
         let seq = match speculation {
             Some(Speculation { term, is_resent: true }) => self.push_resent(log_ref, priority, term),
             _ if may_be_repeat => {
@@ -115,16 +114,16 @@ impl QueueMachine {
             }
             _ => self.ready.push(log_ref, priority),
         };
-        self.live_entries.add();
-        self.totals.published += 1;
-        self.totals.migrated += u64::from(is_migrated);
+        self.base.live_entries.add();
+        self.base.totals.published += 1;
+        self.base.totals.migrated += u64::from(is_migrated);
         let expires_ms = self.expires_ms(message);
         let attributes = Attributes { expires_ms, size, key };
         if size > 0 || expires_ms > 0 || key > 0 {
             self.attribute_index.add(seq, attributes);
             self.attribute_index.mark_ready(seq);
         }
-        if !self.cuts.is_empty() {
+        if !self.base.cuts.is_empty() {
             self.add_to_cuts(log_ref, priority, expires_ms);
         }
         true
@@ -133,48 +132,58 @@ impl QueueMachine {
     /// When a message that arrives now expires, in milliseconds since 1970; 0: never.
     #[inline]
     pub(super) fn expires_ms(&self, message: &Stored<'_>) -> u64 {
-        let ttl_ms = match (message.ttl_ms, self.config.settings.message_ttl_ms) {
+        let ttl_ms = match (message.ttl_ms, self.base.config.settings.message_ttl_ms) {
             (Some(own), Some(queue)) => Some(own.min(queue)),
             (own, queue) => own.or(queue),
         };
-        ttl_ms.map_or(0, |ttl_ms| self.now_ms.saturating_add(ttl_ms).max(1))
+        ttl_ms.map_or(0, |ttl_ms| self.base.now_ms.saturating_add(ttl_ms).max(1))
     }
 
     /// The message's size for `x-max-length-bytes`; 0 if the queue has no such limit. A quorum queue also counts the
     /// properties, with the annotations as headers.
     pub(super) fn size(&self, payload: &[u8]) -> u32 {
-        if self.config.settings.bytes_max.is_none() {
+        if self.base.config.settings.bytes_max.is_none() {
             return 0;
         }
         let Ok(message) = message::Message::read(payload) else {
             return 0;
         };
-        let properties = match self.config.kind {
+        let properties = match self.base.config.kind {
             Kind::Classic | Kind::Stream => 0,
             Kind::Quorum => message.properties_len(),
         };
         u32::try_from(message.stored.body.len() + properties).unwrap_or(u32::MAX)
     }
 
+    /// Starts or stops counting the size of messages for `x-max-length-bytes`. The machine sees a message's body and
+    /// properties only when it is published. So a message that was published before the limit was set counts with the
+    /// size of its whole publish payload.
+    pub(super) fn recount_sizes(&mut self, is_limited: bool) {
+        for (seq, LogRef { len, .. }) in Vec::from_iter(self.stored_messages()) {
+            let is_ready = self.ready.contains(seq);
+            self.attribute_index.resize(seq, if is_limited { len } else { 0 }, is_ready);
+        }
+    }
+
     /// Whether the queue has a length limit that further dead letters would make meaningless.
     #[inline]
     fn is_full_of_dead_letters(&self) -> bool {
-        self.dead_letters_len() >= self.config.bounds.dead_letters_max.into()
-            && (self.config.settings.len_max.is_some() || self.config.settings.bytes_max.is_some())
+        self.base.dead_letters_len() >= self.base.config.bounds.dead_letters_max.into()
+            && (self.base.config.settings.len_max.is_some() || self.base.config.settings.bytes_max.is_some())
     }
 
     /// Whether the queue must refuse a message because it would exceed a length limit. As in RabbitMQ, at-least-once dead
     /// letters count as part of the queue. They do not if the new message is itself a dead letter: it may be one of this
     /// queue's own that is routed back here, and would then block its own delivery forever.
     pub(super) fn exceeds_limit(&self, size: u32, origin: Option<Origin>) -> bool {
-        let Arguments { len_max, bytes_max, .. } = self.config.settings;
+        let Arguments { len_max, bytes_max, .. } = self.base.config.settings;
         // The message would go to a consumer at once, so the length limits do not apply.
-        if self.consumers.any_credit() && self.handover.is_none() {
+        if self.base.consumers.any_credit() && self.handover.is_none() {
             return false;
         }
         let dead_letter = origin.filter(Origin::is_dead_letter);
-        let counts_dead_letters = dead_letter.is_none() && self.config.settings.is_at_least_once();
-        let dead_letters = if counts_dead_letters { self.dead_letters.len() } else { 0 };
+        let counts_dead_letters = dead_letter.is_none() && self.base.config.settings.is_at_least_once();
+        let dead_letters = if counts_dead_letters { self.base.dead_letters.len() } else { 0 };
         let is_from_store = dead_letter.is_some_and(|origin| origin.group & Origin::STORE != 0);
         let (more_len, more_bytes) = if is_from_store { STORE_OVERSHOOT } else { (0, 0) };
         let len = (self.ready.len() + self.delayed.len() + dead_letters) as u64;
@@ -188,7 +197,7 @@ impl QueueMachine {
     /// Removes messages from the head of the queue while it exceeds a length limit.
     #[inline]
     pub(super) fn enforce_limits(&mut self) {
-        let Arguments { len_max, bytes_max, overflow, .. } = self.config.settings;
+        let Arguments { len_max, bytes_max, overflow, .. } = self.base.config.settings;
         // Wait until all expired messages are removed, or they would count towards the limit and displace valid ones.
         if (len_max.is_none() && bytes_max.is_none())
             || overflow != Overflow::DropHead
@@ -203,7 +212,7 @@ impl QueueMachine {
             let Some((seq, message)) = self.ready.pop() else { return };
             self.attribute_index.mark_not_ready(seq);
             let modified = self.attribute_index.remove(seq);
-            self.exits().dead_letter(message.log_ref, Reason::MaxLen, message.failed, modified);
+            self.base.exits().dead_letter(message.log_ref, Reason::MaxLen, message.failed, modified);
         }
     }
 
@@ -212,57 +221,35 @@ impl QueueMachine {
     pub(super) fn expire(&mut self) {
         while self.expired_left > 0
             && let Some((due_ms, seq)) = self.attribute_index.next_expiry()
-            && due_ms <= self.now_ms
+            && due_ms <= self.base.now_ms
             && self.handover.is_none()
         {
             self.expired_left -= 1;
             self.attribute_index.mark_not_ready(seq);
             let modified = self.attribute_index.remove(seq);
             let message = self.ready.remove(seq).expect("expiry times are only kept for ready messages");
-            self.store.iter_mut().for_each(|store| store.forget(seq));
-            self.exits().dead_letter(message.log_ref, Reason::Expired, message.failed, modified);
+            self.base.exits().dead_letter(message.log_ref, Reason::Expired, message.failed, modified);
         }
     }
 
     /// Whether the entry with this payload may remove only some expired messages, and leave the rest to the next entry.
     pub(super) fn may_expire_in_steps(&self, payload: &[u8]) -> bool {
-        !self.config.depends_on_ready()
-            || (self.attribute_index.has_more_due(self.config.bounds.expired_max, self.now_ms)
+        !self.base.config.depends_on_ready()
+            || (self.attribute_index.has_more_due(self.base.config.bounds.expired_max, self.base.now_ms)
                 && system(&Command::Tick) == payload)
-    }
-
-    /// Whether so many messages have expired by `now_ms` that a single entry should not remove them all. The node's
-    /// clock may be behind the group's time, so the later of the two times is used.
-    #[inline]
-    pub fn has_expiry_backlog(&self, now_ms: u64) -> bool {
-        self.handover.is_none()
-            && self.attribute_index.has_more_due(3 * self.config.bounds.expired_max, now_ms.max(self.now_ms))
-    }
-
-    /// Whether every entry other than a [`Command::Tick`] removes all expired messages.
-    pub fn depends_on_ready(&self) -> bool {
-        self.config.depends_on_ready()
     }
 
     /// Whether the next entry has to remove more expired messages.
     #[inline]
     pub(super) fn has_expired_left(&self) -> bool {
-        self.expired_left == 0 && self.attribute_index.has_due(self.now_ms)
+        self.expired_left == 0 && self.attribute_index.has_due(self.base.now_ms)
     }
 
     /// Removes all expired messages, for a command that cannot wait for the next entry.
     pub(super) fn expire_all(&mut self) {
-        if self.attribute_index.has_due(self.now_ms) {
+        if self.attribute_index.has_due(self.base.now_ms) {
             self.expired_left = usize::MAX;
             self.expire();
-        }
-    }
-
-    /// Records that the queue is in use, which postpones its expiry.
-    #[inline]
-    pub(super) fn record_use(&mut self) {
-        if self.config.settings.expires_ms.is_some() {
-            self.last_used_ms = self.now_ms.max(1);
         }
     }
 
@@ -271,7 +258,7 @@ impl QueueMachine {
     #[inline]
     fn requeue_delayed(&mut self) -> bool {
         let mut any_requeued = false;
-        while let Some((seq, message)) = self.delayed.pop_due(self.now_ms) {
+        while let Some((seq, message)) = self.delayed.pop_due(self.base.now_ms) {
             self.ready.requeue(seq, message);
             self.attribute_index.mark_ready(seq);
             any_requeued = true;
@@ -288,50 +275,33 @@ impl QueueMachine {
         // delay must not trigger `x-expires` or acknowledgement timeouts.
         if had_expired_left || self.has_expired_left() {
             self.record_use();
-        } else if self.next_timeout_ms > 0 && self.next_timeout_ms <= self.now_ms {
+        } else if self.next_timeout_ms > 0 && self.next_timeout_ms <= self.base.now_ms {
             self.time_out(out);
         }
         if any_requeued {
-            self.after_change(out);
+            self.after_command(out);
         }
-        let Some(expires_ms) = self.config.settings.expires_ms else {
+        let Some(expires_ms) = self.base.config.settings.expires_ms else {
             return;
         };
         if self.last_used_ms == 0 {
             self.record_use();
         }
-        if self.consumers.len() == 0 && self.last_used_ms.saturating_add(expires_ms) <= self.now_ms {
-            self.end(out);
+        if self.base.consumers.len() == 0 && self.last_used_ms.saturating_add(expires_ms) <= self.base.now_ms {
+            commands::end(self, out);
         }
-    }
-
-    /// The time at which the machine next has something to do on its own, in milliseconds since 1970. The leader has to
-    /// write an entry then, if necessary one that only holds [`Command::Tick`](warren_proto::record::Command::Tick).
-    pub fn next_deadline(&self) -> Option<u64> {
-        if self.ended || self.handover.is_some() {
-            return None;
-        }
-        // The timer requests only one entry per second for the same deadline. So if expired messages are left, move the
-        // deadline forward after each entry, to get the next entry at once.
-        let message = self.attribute_index.next_expiry();
-        let message = message.map(|(due_ms, _)| due_ms.max(self.now_ms + 1));
-        let timed_out = (self.next_timeout_ms > 0).then_some(self.next_timeout_ms.max(self.now_ms + 1));
-        let delay_ends = self.delayed.first_due();
-        let aged = self.stream.as_ref().and_then(|stream| stream.first_due(&self.config));
-        let stored = self.store().and_then(|store| Some(store.next_deadline()?.max(self.now_ms + 1)));
-        [message, timed_out, self.next_idle_check(), delay_ends, aged, stored].into_iter().flatten().min()
     }
 
     /// When `x-expires` needs the next entry: to start the idle time, to show that the leader still works, or to end the
     /// queue. `None` if the queue does not expire, or has consumers.
     #[inline]
     pub(super) fn next_idle_check(&self) -> Option<u64> {
-        let expires_ms = self.config.settings.expires_ms?;
+        let expires_ms = self.base.config.settings.expires_ms?;
         if self.last_used_ms == 0 {
             return Some(0);
         }
-        let check_ms = self.now_ms.saturating_add((expires_ms / 4).max(IDLE_CHECK_MIN_MS));
-        (self.consumers.len() == 0).then(|| check_ms.min(self.last_used_ms.saturating_add(expires_ms)))
+        let check_ms = self.base.now_ms.saturating_add((expires_ms / 4).max(IDLE_CHECK_MIN_MS));
+        (self.base.consumers.len() == 0).then(|| check_ms.min(self.last_used_ms.saturating_add(expires_ms)))
     }
 
     /// Settles the messages in `ranges` that were delivered to this session; ignores other numbers.
@@ -339,6 +309,28 @@ impl QueueMachine {
         for range in ranges {
             let last = range.first.saturating_add(u64::from(range.len) - 1);
             self.settle_matching(range.first, last, |unacked| unacked.session == slot, outcome);
+        }
+    }
+
+    /// Annotates and settles those of the messages that this session holds.
+    pub(super) fn modify(&mut self, slot: u32, modify: &Modify) {
+        let settlement = Settlement {
+            outcome: Outcome::modified(modify.is_failed, modify.is_undeliverable),
+            until_ms: modify.delivery_time_ms.min(self.base.now_ms.saturating_add(DELAY_MS_MAX)),
+        };
+        // Repeated keys are removed once, not for each message.
+        let new = &merge_annotations(&[], &modify.annotations);
+        for &seq in &modify.messages {
+            if self.unacked.get(seq).is_none_or(|unacked| unacked.session != slot) {
+                continue;
+            }
+            let used = self.attribute_index.modified_bytes() + self.base.dead_letters.modified_bytes();
+            if !new.is_empty() && used + new.len() <= QUEUE_BYTES_MAX {
+                let old = self.attribute_index.modified(seq).map_or(&[][..], |old| &old.0);
+                let modified = Modified(merged(old, new).into());
+                self.attribute_index.set_modified(seq, modified);
+            }
+            self.settle_matching(seq, seq, |_| true, settlement);
         }
     }
 
@@ -354,30 +346,24 @@ impl QueueMachine {
         let Settlement { outcome, until_ms } = settlement.into();
         let is_failed = matches!(outcome, Outcome::Discard | Outcome::Reject);
         let Self {
+            base,
             unacked,
             unacked_bytes,
             ready,
             delayed,
-            sessions,
-            consumers,
-            live_entries,
-            totals,
+            receivers,
             attribute_index,
-            dead_letters,
-            config,
-            now_ms,
-            local_totals,
             acked_by_sessions,
-            packet_ids,
+            receipts,
             ..
         } = self;
+        let Base { sessions, consumers, live_entries, totals, dead_letters, config, now_ms, local_totals, .. } = base;
         let now_ms = *now_ms;
         let limit = config.settings.delivery_limit.unwrap_or(u32::MAX);
         let mut exits = Exits { config, dead_letters, live_entries, totals, now_ms };
         unacked.extract(first, last, wanted, |seq, unacked| {
             *unacked_bytes -= u64::from(unacked.log_ref.len);
-            let session = &mut sessions[unacked.session];
-            session.unacked -= 1;
+            receivers[unacked.session].unacked -= 1;
             let no_ack = match unacked.consumer {
                 Unacked::GET => acked_by_sessions.remove(&seq),
                 consumer => consumers.get(consumer).attach.no_ack,
@@ -385,7 +371,7 @@ impl QueueMachine {
             if unacked.consumer != Unacked::GET
                 && let Some(number) = consumers.settled(unacked.consumer)
             {
-                session.consumers.remove(&number);
+                sessions[unacked.session].consumers.remove(&number);
             }
             if unacked.is_orphan() {
                 attribute_index.remove(seq);
@@ -400,7 +386,7 @@ impl QueueMachine {
                 }
                 Outcome::Discard | Outcome::Decline => Some(Reason::Rejected),
                 Outcome::Reject | Outcome::Release => {
-                    packet_ids.iter_mut().for_each(|it| _ = it.returned.insert(seq));
+                    receipts.iter_mut().for_each(|it| _ = it.returned.insert(seq));
                     // The delivery limit is checked only when a delivery fails. So a lowered limit affects a message at
                     // its next failure.
                     match is_failed && failed > limit {
@@ -440,9 +426,9 @@ impl QueueMachine {
             return;
         }
         self.deliver_to_consumers(out);
-        if self.consumers.has_unnotified() && !self.ready.is_empty() {
-            let sessions = &self.sessions;
-            self.consumers.notify_more_waits(|consumer| {
+        if self.base.consumers.has_unnotified() && !self.ready.is_empty() {
+            let sessions = &self.base.sessions;
+            self.base.consumers.notify_more_waits(|consumer| {
                 out.push(more_waits_effect(sessions[consumer.session].id, consumer.attach.consumer));
             });
         }
@@ -450,10 +436,10 @@ impl QueueMachine {
 
     #[inline]
     fn deliver_to_consumers(&mut self, out: &mut Vec<Effect>) {
-        while self.consumers.any_credit()
+        while self.base.consumers.any_credit()
             && let Some((seq, message)) = self.ready.pop()
         {
-            let (slot, consumer) = self.consumers.deliver(message.log_ref.len).expect("a consumer has credit");
+            let (slot, consumer) = self.base.consumers.deliver(message.log_ref.len).expect("a consumer has credit");
             let unacked = Unacked::new(message, consumer.session, slot, consumer.last_id);
             out.push(self.deliver(seq, &unacked));
             self.delivered_to_consumer(seq, unacked);
@@ -463,32 +449,32 @@ impl QueueMachine {
     /// Records the delivery of a message that was taken from the ready ones, and that its consumer has counted.
     #[inline]
     pub(super) fn delivered_to_consumer(&mut self, seq: u64, mut unacked: Unacked) {
-        let attach = &self.consumers.get(unacked.consumer).attach;
-        self.local_totals.delivered_no_ack += u64::from(attach.no_ack);
+        let attach = &self.base.consumers.get(unacked.consumer).attach;
+        self.base.local_totals.delivered_no_ack += u64::from(attach.no_ack);
         if attach.timeout_ms > 0 {
-            unacked.delivered_ms = self.now_ms.max(1);
+            unacked.delivered_ms = self.base.now_ms.max(1);
             let next_timeout_ms = unacked.delivered_ms.saturating_add(attach.timeout_ms);
             if self.next_timeout_ms == 0 || next_timeout_ms < self.next_timeout_ms {
                 self.next_timeout_ms = next_timeout_ms;
             }
         }
         self.attribute_index.mark_not_ready(seq);
-        self.totals.delivered += 1;
-        self.totals.redelivered += u64::from(unacked.acquired > 0);
-        self.packet_ids.iter_mut().for_each(|it| _ = it.returned.remove(&seq));
+        self.base.totals.delivered += 1;
+        self.base.totals.redelivered += u64::from(unacked.acquired > 0);
+        self.receipts.iter_mut().for_each(|it| _ = it.returned.remove(&seq));
         self.add_unacked(seq, unacked);
     }
 
     /// Records that a basic.get has taken a message from the ready ones.
     pub(super) fn delivered_to_get(&mut self, seq: u64, unacked: Unacked, no_ack: bool) {
         self.attribute_index.mark_not_ready(seq);
-        self.totals.got += 1;
-        self.totals.redelivered += u64::from(unacked.acquired > 0);
+        self.base.totals.got += 1;
+        self.base.totals.redelivered += u64::from(unacked.acquired > 0);
         if no_ack {
             self.attribute_index.remove(seq);
-            self.exits().remove(Leaving::One(unacked.log_ref), Exit::Acknowledged);
-            self.local_totals.got_no_ack += 1;
-            self.local_totals.acked_no_ack += 1;
+            self.base.exits().remove(Leaving::One(unacked.log_ref), Exit::Acknowledged);
+            self.base.local_totals.got_no_ack += 1;
+            self.base.local_totals.acked_no_ack += 1;
         } else {
             self.add_unacked(seq, unacked);
         }
@@ -499,10 +485,16 @@ impl QueueMachine {
         self.unacked.iter().filter(|(_, unacked)| !unacked.is_orphan())
     }
 
+    /// The ready, unacked and delayed messages that are in the log.
+    pub(super) fn stored_messages(&self) -> impl Iterator<Item = (u64, LogRef)> {
+        let ready = self.ready.messages().map(|(seq, log_ref)| (seq, *log_ref));
+        let unacked = self.stored_unacked().map(|(seq, unacked)| (seq, unacked.log_ref));
+        ready.chain(unacked).chain(self.delayed.iter().map(|(seq, delayed)| (seq, delayed.message.log_ref)))
+    }
+
     pub(super) fn add_unacked(&mut self, seq: u64, unacked: Unacked) {
-        assert!(self.stream.is_none(), "a stream's readers hold no messages");
         self.unacked_bytes += u64::from(unacked.log_ref.len);
-        self.sessions[unacked.session].unacked += 1;
+        self.receivers[unacked.session].unacked += 1;
         let before = self.unacked.len();
         self.unacked.insert(seq, unacked);
         assert!(self.unacked.len() > before, "a message has one holder at a time");

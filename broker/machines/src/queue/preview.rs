@@ -20,10 +20,12 @@ use std::collections::VecDeque;
 use bytes::Bytes;
 use warren_proto::machine::Meta;
 use warren_proto::queue::{self, reply::Kind as ReplyKind};
-use warren_proto::record::{self, SessionId};
+use warren_proto::record::{self, Exit, SessionId};
 
+use super::QueueMachine;
 use super::handover::LEASE_MAX;
-use super::{Effect, Kind, LogRef, QueueMachine};
+use crate::base::entries::apply_batches;
+use crate::base::{Effect, Kind, LogRef, MessageMachine as _, Rules as _};
 
 /// A leader sends early deliveries only for this long after a commit or a confirmation has shown that it leads. It is half
 /// of the usual silence after which the other nodes elect a new leader, so one that was frozen or cut off has stopped by then.
@@ -88,8 +90,10 @@ impl Preview {
     /// Copies the committed machine, whose last entry must be of the leader's term. The caller then adds the entries that
     /// are proposed already.
     pub fn new(committed: &QueueMachine) -> Self {
+        let mut machine = committed.clone();
+        machine.base.cuts.clear();
         Self {
-            machine: QueueMachine { cuts: Default::default(), ..committed.clone() },
+            machine,
             index: 0,
             entry_len: 0,
             batches: VecDeque::new(),
@@ -106,8 +110,8 @@ impl Preview {
     ///
     /// The machine treats an entry that has nothing but a tick specially, so that one must be passed here as a whole.
     pub fn open_entry(&mut self, meta: &Meta, batches: &Bytes) {
-        self.machine.live_entries.close();
-        self.machine.cut_changes.clear();
+        self.machine.base.live_entries.close();
+        self.machine.base.cut_changes.clear();
         self.machine.take_freed(&mut Vec::new());
         (self.index, self.entry_len) = (meta.index, 0);
         self.machine.open_entry(meta, batches, &mut self.effects);
@@ -119,13 +123,13 @@ impl Preview {
         let (index, placed) = (self.index, record::batches(batches).at(self.entry_len));
         let speculates = self.machine.lease.speculates && self.machine.allows_speculation();
         for batch in placed.clone().flatten() {
-            if speculates && batch.speculation.is_some_and(|since| since.term <= self.machine.term) {
+            if speculates && batch.speculation.is_some_and(|since| since.term <= self.machine.base.term) {
                 self.batches.push_back(((index, batch.offset), batches.slice_ref(batch.encoded)));
             }
         }
         self.entry_len += batches.len();
-        self.machine.apply_batches(index, placed, &mut self.effects);
-        let (taken, ready) = (self.machine.taken_total(), self.machine.ready_len());
+        apply_batches(&mut self.machine, index, placed, &mut self.effects);
+        let (taken, ready) = (self.machine.taken_total(), self.machine.backlog());
         let mut effects = std::mem::take(&mut self.effects);
         for effect in effects.drain(..) {
             let Some(at) = effect.log_ref() else { continue };
@@ -156,7 +160,7 @@ impl Preview {
     /// `time_ms` is the group's time. `has_room` is false while deliveries would have to wait in memory. Every effect of
     /// `committed` must have been passed to [`Preview::was_sent`].
     pub fn release(&mut self, committed: &QueueMachine, time_ms: u64, has_room: bool, out: &mut Vec<Early>) -> bool {
-        let age_ms = time_ms.saturating_sub(committed.now_ms.max(self.confirmed_ms));
+        let age_ms = time_ms.saturating_sub(committed.base.now_ms.max(self.confirmed_ms));
         let speculates = has_room && self.lease.speculates && committed.lease.speculates;
         let mut is_used = false;
         while let Some(next) = self.uncommitted.get_mut(self.sent)
@@ -204,7 +208,7 @@ impl Preview {
         Some(commands.slice_ref(commands.get(at.offset as usize - offset..)?.get(..at.len as usize)?))
     }
 
-    /// Like [`QueueMachine::read`], but after the uncommitted commands. A count never includes an uncommitted message.
+    /// Like [`MessageMachine::read`](crate::base::MessageMachine::read), but after the uncommitted commands. A count never includes an uncommitted message.
     pub fn read(
         &self,
         committed: &QueueMachine,
@@ -212,7 +216,7 @@ impl Preview {
         read: &queue::Read,
         time_ms: u64,
     ) -> Option<queue::Stats> {
-        let is_stored = self.machine.totals.published == committed.totals.published;
+        let is_stored = self.machine.base.totals.published == committed.base.totals.published;
         self.machine.read(session, read, time_ms).filter(|stats| is_stored || stats.ready == 0)
     }
 
@@ -291,13 +295,14 @@ impl Uncommitted {
         };
         *is_early = true;
         if committed.ready.is_unused_within(*seq, LEASE_MAX) {
-            let is_allowed = *acquired == 0 && committed.attached(*session, *consumer)?.speculates;
+            let is_allowed = *acquired == 0 && committed.base.attached(*session, *consumer)?.speculates;
             let payload = self.payload.clone().filter(|_| is_allowed)?;
             return Some((delivery, Some(payload)));
         }
         let message = committed.ready.get(*seq).filter(|message| message.acquired == *acquired)?;
-        let session = &committed.sessions[*committed.session_slots.get(session)?];
-        let is_known = session.is_receiver && (*consumer == 0 || session.consumers.contains_key(consumer));
+        let slot = *committed.base.session_slots.get(session)?;
+        let is_known = committed.receivers[slot].is_receiver
+            && (*consumer == 0 || committed.base.sessions[slot].consumers.contains_key(consumer));
         // The preview does not know where in the log its batches end up.
         *log_ref = message.log_ref;
         is_known.then_some((delivery, None))
@@ -305,24 +310,38 @@ impl Uncommitted {
 }
 
 impl QueueMachine {
+    /// How often a message was taken from the ready ones since the queue was created, or more: some of the expired and
+    /// purged messages were not ready.
+    #[inline]
+    fn taken_total(&self) -> u64 {
+        self.base.delivered_total()
+            + self.base.totals.expired
+            + self.base.totals.overflowed
+            + self.base.totals.gone[Exit::Purged]
+            + self.base.totals.gone[Exit::Lost]
+    }
+
     /// A queue that refuses messages when it is full does not speculate: the next leader could refuse a message that
     /// a consumer has got, and its publisher would send it again unmarked.
     #[inline]
     fn allows_speculation(&self) -> bool {
-        self.config.kind == Kind::Classic && !self.config.settings.refuses_when_full()
+        self.base.config.kind == Kind::Classic && !self.base.config.settings.refuses_when_full()
     }
 
     /// Whether this is a classic queue with a waiting consumer, and its lease does not allow speculation yet. That part
     /// of a lease lasts for the term, so that even a lone message leaves at once.
     #[inline]
     pub fn should_speculate(&self) -> bool {
-        !self.lease.speculates && self.allows_speculation() && self.consumers.any_credit() && self.handover.is_none()
+        !self.lease.speculates
+            && self.allows_speculation()
+            && self.base.consumers.any_credit()
+            && self.handover.is_none()
     }
 
     /// Whether a preview could deliver the next published message at once.
     #[inline]
     pub fn may_speculate(&self) -> bool {
-        self.lease.speculates && self.ready.is_empty() && self.consumers.len() > 0
+        self.lease.speculates && self.ready.is_empty() && self.base.consumers.len() > 0
     }
 }
 

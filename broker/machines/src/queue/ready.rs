@@ -19,8 +19,8 @@ use std::mem::size_of;
 use std::ops::Range;
 
 use self::dense::DenseQueue;
-use super::LogRef;
-use super::block_map::BlockMap;
+use crate::base::LogRef;
+use crate::base::block_map::BlockMap;
 
 mod dense;
 

@@ -5,33 +5,53 @@ mod generate;
 mod model;
 mod modified;
 mod properties;
-mod store;
-mod stream;
-mod table;
+pub(crate) mod table;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use warren_proto::record::{BatchWriter, Outcome, Publish};
+use warren_proto::record::{BatchWriter, Exit, NumberRange, Outcome, Publish, Stored};
+use warren_proto::version;
 
-use super::consumers::{Consumer, UNWRITTEN_MAX};
+use self::table::{keyed_properties, meta};
 use super::*;
+use crate::base::consumers::Consumer;
+use crate::base::*;
+use crate::queue_settings::DeadLetterStrategy;
+use crate::stream::Stream;
+
+/// What `table.rs` runs.
+type Subject = QueueMachine;
 
 const EXPIRED_MAX: usize = Bounds::DEFAULT.expired_max;
 
-/// Encoded properties with this deduplication key, if any.
-fn keyed_properties(key: Option<u8>) -> Bytes {
-    let headers = key.map(|key| {
-        let mut headers = warren_model::types::Table::new();
-        headers.insert("x-deduplication-header", warren_model::types::Value::U8(key));
-        headers
-    });
-    let properties = warren_model::types::Properties { headers, ..warren_model::types::Properties::default() };
-    properties.to_bytes()
+#[test]
+fn the_machine_answers_as_the_scripts_say() {
+    let files = "deliver settle sessions end limits outcomes retry expiry dead_letters \
+                 priorities single_active timeouts configure allowances link_credit handover receipts";
+    files.split(' ').for_each(|name| table::check_file(&format!("queue/tests/cases/{name}.txt")));
 }
 
-fn meta(index: u64) -> Meta {
-    Meta { index, term: 1, time_ms: 1_000 * index, version: version::LATEST }
+fn push_own(batch: &mut BatchWriter, words: &[&str]) {
+    let numbers = table::ranges(words[1]).into_iter().flat_map(NumberRange::numbers).collect();
+    batch.push(&Command::Receipts(match words[0] {
+        "pubrec" => queue::Receipts { received: numbers, completed: Vec::new() },
+        "pubcomp" => queue::Receipts { received: Vec::new(), completed: numbers },
+        unknown => panic!("no command {unknown:?}"),
+    }));
+}
+
+fn describe_own(reply: &ReplyKind) -> Option<String> {
+    let ReplyKind::Unreleased(unreleased) = reply else { return None };
+    let queue::Unreleased { received, dropped } = &**unreleased;
+    Some(
+        format!("Received {received:?}")
+            + &if dropped.is_empty() { String::new() } else { format!(", dropped {dropped:?}") },
+    )
+}
+
+fn summary(_: &QueueMachine) -> String {
+    String::new()
 }
 
 #[test]
@@ -41,7 +61,7 @@ fn a_snapshot_of_a_newer_build_reports_its_version() {
     machine.apply(&newer, &[], &mut Vec::new());
     let mut chunks = machine.snapshot();
     let restored = QueueMachine::restore(Config::default(), &chunks).expect("its own snapshot");
-    assert_eq!(restored.stamp().version, version::NEXT);
+    assert_eq!(restored.base().stamp().version, version::NEXT);
     // A section that this build does not know.
     chunks.push(Bytes::from_static(&[200]));
     let error = QueueMachine::restore(Config::default(), &chunks).err();
@@ -60,7 +80,8 @@ fn the_types_in_snapshots_keep_their_layout() {
     let layouts = [
         read::<Totals>(&[1; 26]),
         read::<Losses>(&[1; 3]),
-        read::<Session>(&[1; 9]),
+        read::<Session>(&[1; 7]),
+        read::<Receiver>(&[1; 2]),
         read::<Unacked>(&[1; 9]),
         read::<Handover>(&[1; 12]),
         read::<ReceivedOrigins>(&[1; 8]),
@@ -75,13 +96,6 @@ fn the_types_in_snapshots_keep_their_layout() {
 /// Checks the result of `QueueMachine::details` against a scan of all ready and unacked messages.
 fn check_details(machine: &QueueMachine, cached_from: u64) {
     let details = machine.details(cached_from);
-    if machine.stream.is_some() {
-        return assert_eq!(details.cached, None);
-    }
-    // Nobody sees the details of a store, where a retained will has a later number than its entry suggests.
-    if machine.store.is_some() {
-        return;
-    }
     let ready: Vec<LogRef> = machine.ready.messages().map(|(_, log_ref)| *log_ref).collect();
     let unacked: Vec<LogRef> = machine.stored_unacked().map(|(_, unacked)| unacked.log_ref).collect();
     let all = || ready.iter().chain(&unacked);
@@ -108,7 +122,7 @@ fn check(machine: &QueueMachine) {
     }
     // Orphans are in no entry.
     entries.remove(&0);
-    for (_, dead_letter) in machine.dead_letters.from(0) {
+    for (_, dead_letter) in machine.base.dead_letters.from(0) {
         *entries.entry(dead_letter.log_ref.index).or_default() += 1;
     }
     assert!(
@@ -118,9 +132,9 @@ fn check(machine: &QueueMachine) {
     assert!(machine.delayed.iter().all(|(seq, _)| machine.ready.was_delivered(seq)));
     let first_due = machine.delayed.iter().map(|(_, delayed)| delayed.until_ms).min();
     assert_eq!(machine.delayed.first_due(), first_due);
-    assert!(first_due.is_none_or(|due_ms| due_ms > machine.now_ms), "the delay has passed");
+    assert!(first_due.is_none_or(|due_ms| due_ms > machine.base.now_ms), "the delay has passed");
     check_details(machine, entries.keys().nth(entries.len() / 2).copied().unwrap_or(0));
-    assert_eq!(machine.live_entries.counts().collect::<BTreeMap<_, _>>(), entries, "messages by entry");
+    assert_eq!(machine.base.live_entries.counts().collect::<BTreeMap<_, _>>(), entries, "messages by entry");
     assert_eq!(machine.ready.len(), machine.ready.messages().count());
     let bytes = |places: &mut dyn Iterator<Item = &LogRef>| places.map(|log_ref| u64::from(log_ref.len)).sum::<u64>();
     assert_eq!(machine.ready.bytes(), bytes(&mut machine.ready.messages().map(|(_, log_ref)| log_ref)));
@@ -128,14 +142,13 @@ fn check(machine: &QueueMachine) {
     assert_eq!(machine.unacked.len(), machine.unacked.iter().count());
     check_unacked(machine);
     check_limits(machine, &seqs);
-    let totals = machine.totals;
-    let held = (seqs.len() + machine.dead_letters.len()) as u64;
+    let totals = machine.base.totals;
+    let held = (seqs.len() + machine.base.dead_letters.len()) as u64;
     let gone: u64 = totals.gone.iter().map(|(_, count)| count).sum();
     assert_eq!(totals.published + totals.diverted, held + gone, "a message was lost or duplicated: {totals:?}");
     let numbered = |level: &ready::Level| (level.next_seq() & !(0xFF << 56)) - 1;
     let numbers: u64 = machine.ready.levels().map(|(_, level)| numbered(level)).sum();
-    // A store passes a publish with QoS 2 on without a number.
-    let has_all = numbers == totals.published || (machine.store.is_some() && numbers < totals.published);
+    let has_all = numbers == totals.published;
     assert!(has_all || numbers >= handover::LEASE_MAX.into(), "only a handover skips numbers");
 }
 
@@ -152,20 +165,22 @@ fn check_limits(machine: &QueueMachine, seqs: &BTreeSet<u64>) {
     let first_due = due.map(|(seq, attributes)| (attributes.expires_ms, seq)).min();
     assert_eq!(attribute_index.next_expiry(), first_due);
     let has_handover = machine.handover.is_some();
-    assert!(has_handover || machine.has_expired_left() || first_due.is_none_or(|(due_ms, _)| due_ms > machine.now_ms));
-    if machine.config.settings.overflow == Overflow::DropHead && !has_handover {
-        assert!(machine.config.settings.len_max.is_none_or(|max| machine.ready.len() as u64 <= max));
-        assert!(machine.config.settings.bytes_max.is_none_or(|max| attribute_index.ready_size() <= max));
+    assert!(
+        has_handover || machine.has_expired_left() || first_due.is_none_or(|(due_ms, _)| due_ms > machine.base.now_ms)
+    );
+    if machine.base.config.settings.overflow == Overflow::DropHead && !has_handover {
+        assert!(machine.base.config.settings.len_max.is_none_or(|max| machine.ready.len() as u64 <= max));
+        assert!(machine.base.config.settings.bytes_max.is_none_or(|max| attribute_index.ready_size() <= max));
     }
     for (_, unacked) in machine.unacked.iter().filter(|(_, unacked)| unacked.delivered_ms > 0) {
-        let consumer = machine.consumers.get(unacked.consumer);
+        let consumer = machine.base.consumers.get(unacked.consumer);
         let timeout_ms = consumer.attach.timeout_ms + if consumer.is_link() { timeouts::GRACE_MS } else { 0 };
         assert!(machine.next_timeout_ms > 0 && machine.next_timeout_ms <= unacked.delivered_ms + timeout_ms);
     }
-    if machine.config.settings.single_active_consumer {
-        let served = machine.consumers().filter(|consumer| consumer.is_active).count();
+    if machine.base.config.settings.single_active_consumer {
+        let served = machine.base().consumers().filter(|consumer| consumer.is_active).count();
         assert!(served <= 1);
-        assert_eq!(machine.consumers.active().is_some(), machine.consumers.len() > 0);
+        assert_eq!(machine.base.consumers.active().is_some(), machine.base.consumers.len() > 0);
     }
 }
 
@@ -176,26 +191,29 @@ fn check_unacked(machine: &QueueMachine) {
     for (_, unacked) in machine.unacked.iter() {
         *by_session.entry(unacked.session).or_default() += 1;
         if unacked.consumer != Unacked::GET {
-            assert_eq!(machine.consumers.get(unacked.consumer).session, unacked.session);
+            assert_eq!(machine.base.consumers.get(unacked.consumer).session, unacked.session);
             let deliveries = by_consumer.entry(unacked.consumer).or_default();
             assert!(deliveries.insert(unacked.delivery), "two messages have the same delivery id");
         }
     }
-    assert_eq!(machine.sessions.iter().count(), machine.session_slots.len());
-    for (id, slot) in &machine.session_slots {
-        let session = &machine.sessions[*slot];
+    assert_eq!(machine.base.sessions.iter().count(), machine.base.session_slots.len());
+    for (id, slot) in &machine.base.session_slots {
+        let session = &machine.base.sessions[*slot];
         assert_eq!(session.id, *id);
-        assert_eq!(session.unacked, by_session.get(slot).copied().unwrap_or(0));
+        assert_eq!(machine.receivers[*slot].unacked, by_session.get(slot).copied().unwrap_or(0));
         for (number, consumer) in &session.consumers {
-            let consumer = machine.consumers.get(*consumer);
+            let consumer = machine.base.consumers.get(*consumer);
             assert_eq!((consumer.session, consumer.attach.consumer), (*slot, *number));
         }
     }
-    let consumers = machine.consumers.in_order();
-    assert_eq!(consumers.len(), machine.sessions.iter().map(|(_, session)| session.consumers.len()).sum::<usize>());
-    assert_eq!(machine.consumers.len(), consumers.iter().filter(|(_, consumer)| !consumer.cancelled).count());
-    let rotation: Vec<u32> = machine.consumers.rotation().collect();
-    assert_eq!(rotation.len(), machine.consumers.rotation_len());
+    let consumers = machine.base.consumers.in_order();
+    assert_eq!(
+        consumers.len(),
+        machine.base.sessions.iter().map(|(_, session)| session.consumers.len()).sum::<usize>()
+    );
+    assert_eq!(machine.base.consumers.len(), consumers.iter().filter(|(_, consumer)| !consumer.cancelled).count());
+    let rotation: Vec<u32> = machine.base.consumers.rotation().collect();
+    assert_eq!(rotation.len(), machine.base.consumers.rotation_len());
     for (slot, consumer) in &consumers {
         let unacked = by_consumer.get(slot);
         assert_eq!(consumer.unsettled, unacked.map_or(0, BTreeSet::len) as u64);
@@ -213,8 +231,8 @@ fn check_unacked(machine: &QueueMachine) {
         );
     }
     let attached = || consumers.iter().filter(|(_, consumer)| !consumer.cancelled);
-    assert!(attached().all(|(_, consumer)| !consumer.attach.exclusive) || machine.consumers.len() == 1);
-    let priorities: Vec<i64> = rotation.iter().map(|slot| machine.consumers.get(*slot).attach.priority).collect();
+    assert!(attached().all(|(_, consumer)| !consumer.attach.exclusive) || machine.base.consumers.len() == 1);
+    let priorities: Vec<i64> = rotation.iter().map(|slot| machine.base.consumers.get(*slot).attach.priority).collect();
     assert!(priorities.is_sorted_by(|before, after| before >= after));
     assert!(
         machine.ready.is_empty() || rotation.is_empty() || machine.has_expired_left() || machine.handover.is_some(),
@@ -292,7 +310,7 @@ fn a_cancelled_consumer_with_an_unsettled_delivery_drops_its_arguments() {
     let mut batch = BatchWriter::new(session, 3);
     batch.push(&Command::Cancel(queue::Cancel { consumer: 1, ..Default::default() }));
     machine.apply(&meta(2), &batch.finish(), &mut Vec::new());
-    let (_, consumer) = machine.consumers.in_order()[0];
+    let (_, consumer) = machine.base.consumers.in_order()[0];
     assert!(consumer.cancelled && consumer.unsettled == 1);
     assert!(consumer.attach.arguments.is_empty());
 }
@@ -335,13 +353,13 @@ fn messages_that_expire_together_are_removed_in_steps() {
     assert_eq!(apply(&mut machine, 3, 2_001, &tick), 0);
     assert_eq!((machine.ready.len(), machine.next_deadline()), (6, Some(2_002)));
     assert_eq!(apply(&mut machine, 4, 2_002, &tick), 1);
-    assert_eq!((machine.dead_letters.len(), machine.next_deadline()), (COUNT, None));
+    assert_eq!((machine.base.dead_letters.len(), machine.next_deadline()), (COUNT, None));
 
     // A basic.get removes all expired messages at once, and gets its message in the same entry.
     let mut get = BatchWriter::new(session, COUNT as u64 + 2);
     get.push(&Command::Get(queue::Get::default()));
     assert_eq!(apply(&mut got, 2, 2_000, &get.finish()), 1);
-    assert_eq!((got.dead_letters.len(), got.next_deadline()), (COUNT, None));
+    assert_eq!((got.base.dead_letters.len(), got.next_deadline()), (COUNT, None));
 }
 
 #[test]
@@ -360,11 +378,11 @@ fn ticks_remove_an_expiry_backlog_in_steps_even_with_a_length_limit() {
         batch.finish()
     };
     machine.apply(&meta(1), &publishes(1, COUNT), &mut Vec::new());
-    assert!(!machine.has_expiry_backlog(1_999) && machine.has_expiry_backlog(2_000));
+    assert!(!machine.needs_ticks_first(1_999, &|| true) && machine.needs_ticks_first(2_000, &|| true));
     machine.apply(&meta(2), &warren_proto::record::system(&Command::Tick), &mut Vec::new());
     check(&machine);
     assert_eq!(machine.ready.len(), COUNT - EXPIRED_MAX);
-    assert!(!machine.has_expiry_backlog(2_000));
+    assert!(!machine.needs_ticks_first(2_000, &|| true));
     machine.apply(&meta(3), &publishes(COUNT + 1, 1), &mut Vec::new());
     assert_eq!(machine.ready.len(), 1);
 }
@@ -381,7 +399,7 @@ fn time_without_a_working_leader_does_not_count_towards_the_expiry() {
             machine.apply(&meta, &warren_proto::record::system(&Command::Tick), &mut effects);
             machine = QueueMachine::restore(config.clone(), &machine.snapshot()).expect("its own snapshot");
         }
-        machine.ended
+        machine.base.ended
     };
     assert!(ends(&[(1, 1_000), (1, 6_000), (1, 11_000)]), "the leader has waited");
     assert!(!ends(&[(1, 1_000), (1, 6_000), (2, 11_000)]), "a new leader has begun");
@@ -425,7 +443,7 @@ fn messages_of_lost_entries_are_removed_and_their_consumers_go_on() {
         let reply = |seq, kind| Effect::Reply { session, seq, reply: queue::Reply { kind: Some(kind) } };
         let gap = reply(0, ReplyKind::DeliveriesLost(queue::DeliveriesLost { consumer: 1, first: 1, end: 2 }));
         assert!(matches!(&effects[..], [first, Effect::Deliver { seq: 2, delivery_id: 2, .. }] if *first == gap));
-        assert_eq!((machine.live(), machine.totals.gone[Exit::Lost]), (vec![2..3, 4..5], 2));
+        assert_eq!((machine.live(), machine.base.totals.gone[Exit::Lost]), (vec![2..3, 4..5], 2));
 
         // A session that has missed all that gets the same answers again.
         let consumers = vec![queue::ResyncConsumer { consumer: 1, next: 1, ..Default::default() }];
@@ -461,15 +479,19 @@ fn after_an_entry_that_was_never_applied_no_other_message_is_lost() {
             _ => batch.publish(&Publish { properties: &[0, 0], ..Publish::default() }),
         }
         match index {
-            2 => machine.apply_lost(index),
+            2 => machine.base_mut().apply_lost(index),
             _ => machine.apply(&meta(index), &batch.finish(), &mut effects),
         }
-        machine = QueueMachine::restore(machine.declared().clone(), &machine.snapshot()).expect("its own snapshot");
+        machine =
+            QueueMachine::restore(machine.base().declared.clone(), &machine.snapshot()).expect("its own snapshot");
     }
     assert!(!effects.iter().any(|effect| matches!(effect, Effect::Applied { upto: 2.., .. })));
     let end = warren_proto::record::system(&Command::EntriesLost(vec![NumberRange { first: 2, len: 1 }]));
     machine.apply(&meta(8), &end, &mut effects);
     assert_eq!(machine.live(), [3..4, 5..6, 7..8]);
-    assert_eq!((machine.salvage_since(), machine.losses().entries, machine.sessions().count()), (None, 1, 0));
+    assert_eq!(
+        (machine.base().salvage_since, machine.base().losses.entries, machine.base().sessions().count()),
+        (None, 1, 0)
+    );
     assert!(std::iter::from_fn(|| machine.ready.pop()).all(|(_, message)| message.acquired > 0));
 }

@@ -5,9 +5,11 @@
 //! for example because the message has never reached the client, is the link cancelled like any other consumer.
 
 use warren_proto::queue::{self, reply::Kind as ReplyKind};
-use warren_proto::record::{Outcome, SessionId};
+use warren_proto::record::Outcome;
 
-use super::{Effect, QueueMachine, Unacked};
+use super::{QueueMachine, Unacked};
+use crate::base::commands::cancel_consumers;
+use crate::base::{Effect, Rules as _};
 
 /// How long a session has to release an overdue message: enough for an election and a resync.
 pub(super) const GRACE_MS: u64 = 10_000;
@@ -15,11 +17,11 @@ pub(super) const GRACE_MS: u64 = 10_000;
 impl QueueMachine {
     /// Handles the timeouts that have passed since `next_timeout_ms`, and sets the next one.
     pub(super) fn time_out(&mut self, out: &mut Vec<Effect>) {
-        let now_ms = self.now_ms;
+        let now_ms = self.base.now_ms;
         let mut next = u64::MAX;
         let (mut overdue, mut timed_out) = (Vec::new(), Vec::new());
         for (seq, unacked) in self.unacked.iter().filter(|(_, unacked)| unacked.delivered_ms > 0) {
-            let consumer = self.consumers.get(unacked.consumer);
+            let consumer = self.base.consumers.get(unacked.consumer);
             let due_ms = unacked.delivered_ms.saturating_add(consumer.attach.timeout_ms);
             let is_link = consumer.is_link() && !consumer.cancelled;
             if due_ms > now_ms {
@@ -44,45 +46,40 @@ impl QueueMachine {
         timed_out.sort_unstable();
         timed_out.dedup();
         for (_, slot) in timed_out {
-            if self.ended {
+            if self.base.ended {
                 return;
             }
             self.cancel_timed_out(slot, out);
         }
-        self.after_change(out);
+        self.after_command(out);
     }
 
     /// Cancels a consumer, and requeues the messages that it has held for too long.
     fn cancel_timed_out(&mut self, slot: u32, out: &mut Vec<Effect>) {
-        let consumer = self.consumers.get(slot);
-        let latest_ms = self.now_ms - consumer.attach.timeout_ms.min(self.now_ms);
+        let consumer = self.base.consumers.get(slot);
+        let latest_ms = self.base.now_ms - consumer.attach.timeout_ms.min(self.base.now_ms);
         if !consumer.cancelled {
             out.push(Effect::ConsumerTimedOut {
-                session: self.sessions[consumer.session].id,
+                session: self.base.sessions[consumer.session].id,
                 consumer: consumer.attach.consumer,
             });
         }
-        let (attached, may_end) = (self.consumers.len(), self.may_auto_delete());
-        self.consumers.cancel(&[slot]);
         let is_timed_out = |unacked: &Unacked| unacked.consumer == slot && unacked.delivered_ms <= latest_ms;
-        self.settle_matching(0, u64::MAX, is_timed_out, Outcome::Release);
-        if self.consumers.len() < attached {
-            self.consumers_ended(may_end, out);
-        }
+        cancel_consumers(self, &[slot], out, |queue, _| {
+            queue.settle_matching(0, u64::MAX, is_timed_out, Outcome::Release)
+        });
     }
 
     /// Reports a session's overdue messages again, for a resync.
-    pub(super) fn repeat_overdue(&self, session: SessionId, out: &mut Vec<Effect>) {
-        let Some(&slot) = self.session_slots.get(&session) else {
-            return;
-        };
-        if !(1..=self.now_ms.saturating_add(GRACE_MS)).contains(&self.next_timeout_ms) {
+    pub(super) fn repeat_overdue(&self, slot: u32, out: &mut Vec<Effect>) {
+        if !(1..=self.base.now_ms.saturating_add(GRACE_MS)).contains(&self.next_timeout_ms) {
             return;
         }
         for (seq, unacked) in self.unacked.iter() {
             if unacked.session == slot && unacked.delivered_ms > 0 {
-                let consumer = self.consumers.get(unacked.consumer);
-                if consumer.is_link() && unacked.delivered_ms.saturating_add(consumer.attach.timeout_ms) <= self.now_ms
+                let consumer = self.base.consumers.get(unacked.consumer);
+                if consumer.is_link()
+                    && unacked.delivered_ms.saturating_add(consumer.attach.timeout_ms) <= self.base.now_ms
                 {
                     self.report_overdue(seq, unacked, out);
                 }
@@ -91,7 +88,7 @@ impl QueueMachine {
     }
 
     fn report_overdue(&self, message: u64, unacked: &Unacked, out: &mut Vec<Effect>) {
-        let consumer = self.consumers.get(unacked.consumer).attach.consumer;
-        self.reply(unacked.session, 0, ReplyKind::Overdue(queue::Overdue { consumer, message }), out);
+        let consumer = self.base.consumers.get(unacked.consumer).attach.consumer;
+        self.base.reply(unacked.session, 0, ReplyKind::Overdue(queue::Overdue { consumer, message }), out);
     }
 }

@@ -21,8 +21,8 @@ use bytes::Bytes;
 use warren_proto::queue::{MessagesLost, StreamFrom, stream_from::At};
 use warren_proto::record::{NumberRange, is_in_hole, publishes};
 
-use super::snapshot::{NUMBER_MAX, are_ascending};
-use super::{Config, LogRef};
+use crate::base::snapshot::{NUMBER_MAX, are_ascending};
+use crate::base::{Config, LogRef};
 
 /// The number of log indexes that a chunk can span, since it has one bit for each.
 const CHUNK_SPAN: u64 = u64::BITS as u64;
@@ -329,8 +329,8 @@ impl Stream {
         self.chunks.iter().flat_map(|chunk| chunk.ranges())
     }
 
-    pub(super) fn take_freed(&mut self, out: &mut Vec<u64>) {
-        out.append(&mut self.freed);
+    pub(super) fn take_freed(&mut self) -> Vec<u64> {
+        std::mem::take(&mut self.freed)
     }
 
     /// Where to start searching for the message at `offset`: the index of a log entry that is at or before it, and the

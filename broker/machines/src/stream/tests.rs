@@ -5,9 +5,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use proptest::prelude::*;
 use warren_proto::queue::{StreamFrom, stream_from::At};
-use warren_proto::record::{BATCH_HEADER_LEN, BatchWriter, Origin, Publish, publishes, system};
+use warren_proto::record::{BATCH_HEADER_LEN, BatchWriter, Origin, Publish, SessionId, publishes, system};
 
 use super::*;
+use crate::base::*;
+use crate::queue::tests::table::meta;
 
 #[derive(Clone, Debug)]
 enum Step {
@@ -50,9 +52,9 @@ type Sent = (u16, Option<u64>);
 struct World {
     config: Config,
     version: u64,
-    machine: QueueMachine,
+    machine: StreamMachine,
     /// A second machine that applies the same entries, but is sometimes restored from a snapshot.
-    restored: QueueMachine,
+    restored: StreamMachine,
     /// All accepted messages; the index is the offset.
     messages: Vec<Message>,
     /// The offset of the first message that retention has not dropped.
@@ -77,8 +79,8 @@ fn session(id: u64) -> SessionId {
 impl World {
     fn new(config: Config) -> Self {
         Self {
-            machine: QueueMachine::new(config.clone()),
-            restored: QueueMachine::new(config.clone()),
+            machine: StreamMachine::new(config.clone()),
+            restored: StreamMachine::new(config.clone()),
             config,
             version: 0,
             messages: Vec::new(),
@@ -131,10 +133,10 @@ impl World {
                     self.sent[*who].1 = sent.into_iter().take(from).chain(batch_of).collect();
                 } else {
                     self.finish();
-                    let before = self.machine.stream().expect("a stream").next();
+                    let before = self.machine.stream.next();
                     self.entry = bytes;
                     self.apply_unpredicted(before);
-                    let last_seq = self.machine.last_seq(self.sent[*who].0) as usize;
+                    let last_seq = self.machine.base().last_seq(self.sent[*who].0) as usize;
                     let (_, sent) = &mut self.sent[*who];
                     if last_seq > sent.len() {
                         // The machine counts damaged commands as applied, so the session's numbers no longer match. A
@@ -185,9 +187,9 @@ impl World {
             Step::Snapshot => {
                 self.finish();
                 let chunks = self.restored.snapshot();
-                let declared = self.restored.declared().clone();
+                let declared = self.restored.base().declared.clone();
                 self.restored =
-                    QueueMachine::restore(declared, &chunks).expect("a machine can restore its own snapshot");
+                    StreamMachine::restore(declared, &chunks).expect("a machine can restore its own snapshot");
             }
         }
     }
@@ -212,7 +214,7 @@ impl World {
     fn apply_unpredicted(&mut self, before: u64) {
         let payload = Bytes::from(std::mem::take(&mut self.entry));
         self.apply(&payload);
-        let stream = self.machine.stream().expect("a stream");
+        let stream = &self.machine.stream;
         let count = stream.next() - before;
         if count > 0 {
             let spans = stream.message_spans(self.index, &payload);
@@ -281,7 +283,7 @@ impl World {
                     At::AgeMs(age_ms) => self.time_ms.saturating_sub(age_ms),
                     _ => unreachable!("one of the two"),
                 };
-                let attached = self.machine.attached(reader, 1).expect("attached");
+                let attached = self.machine.base().attached(reader, 1).expect("attached");
                 let not_before_ms = attached.from.map_or(0, |from| from.not_before_ms);
                 match since(time_ms) {
                     None => {
@@ -301,7 +303,7 @@ impl World {
 
     /// Checks that exactly the expected messages exist and can be found.
     fn check(&mut self) {
-        let stream = self.machine.stream().expect("a stream");
+        let stream = &self.machine.stream;
         assert_eq!(stream.next(), self.messages.len() as u64);
         let first = stream.first();
         assert!(first >= self.first, "a dropped message has come back");
@@ -436,16 +438,16 @@ proptest! {
             world.step(step);
         }
         world.finish();
-        let declared = world.machine.declared().clone();
+        let declared = world.machine.base().declared.clone();
         let whole = world.machine.snapshot().concat();
         let cut = cut % whole.len();
-        prop_assert!(QueueMachine::restore(declared.clone(), &[Bytes::copy_from_slice(&whole[..cut])]).is_err());
+        prop_assert!(StreamMachine::restore(declared.clone(), &[Bytes::copy_from_slice(&whole[..cut])]).is_err());
         let mut damaged = whole;
         for (at, with) in flips {
             let at = at % damaged.len();
             damaged[at] ^= with;
         }
-        if let Ok(mut machine) = QueueMachine::restore(declared, &[Bytes::from(damaged)]) {
+        if let Ok(mut machine) = StreamMachine::restore(declared, &[Bytes::from(damaged)]) {
             // The damaged bytes may decode to another valid state. The machine must then apply entries without a panic.
             for size in [1_u16, 5, 900] {
                 let mut batch = BatchWriter::new(session(77), 1 + u64::from(size == 5) + 2 * u64::from(size > 5));
@@ -478,7 +480,7 @@ fn check_ended(world: &mut World) {
 #[test]
 fn a_long_stream_needs_few_records() {
     let config = Config { kind: Kind::Stream, ..Config::default() };
-    let mut machine = QueueMachine::new(config.clone());
+    let mut machine = StreamMachine::new(config.clone());
     let body = [Bytes::from(vec![1; 100])];
     const ENTRIES: u64 = 20_000;
     for index in 1..=ENTRIES {
@@ -491,7 +493,7 @@ fn a_long_stream_needs_few_records() {
     let bytes: usize = snapshot.iter().map(Bytes::len).sum();
     assert!(bytes < ENTRIES as usize, "{bytes} bytes for {ENTRIES} messages");
     assert_eq!(machine.live().len(), 1, "one range of entries");
-    let restored = QueueMachine::restore(config, &snapshot).expect("a machine can restore its own snapshot");
+    let restored = StreamMachine::restore(config, &snapshot).expect("a machine can restore its own snapshot");
     assert_eq!(restored.stats(), machine.stats());
 }
 
@@ -503,7 +505,7 @@ fn a_snapshot_survives_a_clock_that_was_set_back() {
         settings: Arguments { age_max_ms: Some(10_000), segment_bytes: Some(1), ..Arguments::default() },
         ..Config::default()
     };
-    let mut machine = QueueMachine::new(config.clone());
+    let mut machine = StreamMachine::new(config.clone());
     for (index, time_ms) in (1..).zip([5_000, 90_000, 6_000, 7_000]) {
         let first = (index - 1) * 2 + 1;
         let mut batch = BatchWriter::new(session(1), first);
@@ -517,9 +519,9 @@ fn a_snapshot_survives_a_clock_that_was_set_back() {
         let meta = Meta { time_ms, ..meta(index) };
         machine.apply(&meta, &batch.finish(), &mut Vec::new());
     }
-    let times: Vec<u64> = machine.stream().expect("a stream").chunks.iter().map(|chunk| chunk.last_ms).collect();
+    let times: Vec<u64> = machine.stream.chunks.iter().map(|chunk| chunk.last_ms).collect();
     assert_eq!(times, [90_000, 90_000, 90_000]);
-    let restored = QueueMachine::restore(config, &machine.snapshot()).expect("a machine can restore its own snapshot");
+    let restored = StreamMachine::restore(config, &machine.snapshot()).expect("a machine can restore its own snapshot");
     assert_eq!(restored.snapshot(), machine.snapshot());
 }
 
@@ -531,12 +533,12 @@ fn an_unlimited_age_has_no_deadline() {
         settings: Arguments { age_max_ms: Some(u64::MAX), segment_bytes: Some(1), ..Arguments::default() },
         ..Config::default()
     };
-    let mut machine = QueueMachine::new(config);
+    let mut machine = StreamMachine::new(config);
     for index in 1..=2 {
         let mut batch = BatchWriter::new(session(1), index);
         batch.publish(&Publish { properties: &[0, 0], ..Publish::default() });
         machine.apply(&meta(index), &batch.finish(), &mut Vec::new());
     }
-    assert_eq!(machine.stream().expect("a stream").len(), 2);
+    assert_eq!(machine.stream.len(), 2);
     assert_eq!(machine.next_deadline(), None);
 }

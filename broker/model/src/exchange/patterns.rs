@@ -1,4 +1,4 @@
-//! Matches routing keys with the binding keys of MQTT's filters: `*` is one word, and `#` as the last word is any number.
+//! Matches routing keys with the binding keys of an inbox's filters: `*` is one word, and `#` as the last word is any number.
 //!
 //! A topic exchange's trie takes a kilobyte for each word. A device's filters take only their text here.
 

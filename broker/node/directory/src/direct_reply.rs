@@ -21,7 +21,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::Bytes;
 use rustc_hash::FxHashMap;
-use warren_machines::queue::client::ChannelId;
+use warren_machines::client::ChannelId;
 use warren_model::name::VhostName;
 use warren_proto::record::SessionId;
 

@@ -19,9 +19,9 @@ use rustc_hash::{FxHashMap, FxHashSet};
 use warren_cluster::liveness::PeerState;
 use warren_cluster::transport::{Envelope, Port, Transport};
 use warren_cluster::{GroupId, NodeId};
+use warren_machines::base::Bounds;
+use warren_machines::client::ChannelId;
 use warren_machines::metadata::{NodeIncarnation, View};
-use warren_machines::queue::client::ChannelId;
-use warren_machines::queue::machine::Bounds;
 use warren_model::name::{UserName, VhostName};
 use warren_proto::node::{
     LeaderAnnouncement, LeaderQuery, NodeMessage, ReplicaCrashed, SessionGone, node_message::Kind,
@@ -40,14 +40,12 @@ mod inbound;
 mod replies;
 mod round;
 mod session_ends;
-mod store_page;
 
 pub use description::{Consumer, Crash, Details, Replica};
 use inbound::Bounded;
 pub use inbound::{Inbound, MailboxPermit};
 pub use round::Round;
 use session_ends::PendingEnds;
-pub use store_page::{Retained, StorePage, StoreQuery};
 
 /// Events for a connection's actor that do not come from its socket.
 #[derive(Message, Debug)]

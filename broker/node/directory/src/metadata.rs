@@ -9,7 +9,7 @@ use bytes::Bytes;
 use tokio::sync::oneshot;
 use warren_cluster::GroupId;
 use warren_machines::metadata::{Change, NodeIncarnation, Outcome, Request, View};
-use warren_model::name::VhostName;
+use warren_model::name::{QueueName, VhostName};
 
 use crate::mailbox::{Mailbox, MailboxRef};
 
@@ -39,11 +39,11 @@ pub struct Submit {
     pub shared: Option<Shared>,
 }
 
-/// The declarations that each MQTT client asks for until they are made, so that a crowd would repeat them for every device.
+/// The declarations that each client of a protocol asks for until they are made, so that a crowd would repeat them for every device.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Shared {
-    Store(VhostName),
-    Inbox(VhostName),
+    Store(VhostName, QueueName),
+    Inbox(VhostName, QueueName),
 }
 
 /// A handle to this node's replica of the metadata. Clones refer to the same replica.
@@ -128,9 +128,9 @@ impl MetadataClient {
         let request = self.request();
         let command = Some(change.encode(request));
         let shared = match &change {
-            Change::DeclareStore { vhost, .. } => Some(Shared::Store(vhost.clone())),
+            Change::DeclareStore { vhost, name, .. } => Some(Shared::Store(vhost.clone(), name.clone())),
             Change::DeclareQueue(queue) if queue.exclusive_owner == Some(self.node_incarnation.inbox_owner()) => {
-                Some(Shared::Inbox(queue.vhost.clone()))
+                Some(Shared::Inbox(queue.vhost.clone(), queue.name.clone()))
             }
             _ => None,
         };

@@ -18,9 +18,6 @@ pub struct Metrics {
     pub held_seconds: CounterVec,
     pub resent_batches: IntCounter,
     pub discarded_batches: IntCounter,
-    dropped_messages: IntCounter,
-    slow_subscribers: IntCounter,
-    pub rewritten_bytes: IntCounter,
     pub(crate) mailbox_full: IntCounter,
     pub throttled_proposals: IntCounter,
     pub early_deliveries: IntCounter,
@@ -57,18 +54,6 @@ impl Metrics {
                 "warren_discarded_batches_total",
                 "Unconfirmed batches of ended sessions that a leader over its budget has discarded",
             ),
-            dropped_messages: counter(
-                "warren_mqtt_dropped_messages_total",
-                "Messages with QoS 0 that a clean session's client was too slow for",
-            ),
-            slow_subscribers: counter(
-                "warren_mqtt_slow_subscribers_total",
-                "Clean sessions that were ended, because their clients were too slow for messages with QoS 1 or 2",
-            ),
-            rewritten_bytes: counter(
-                "warren_mqtt_rewritten_bytes_total",
-                "Wills and retained messages that were written again, to free their old log entries",
-            ),
             mailbox_full: counter("warren_mailbox_full_total", "Messages for which a queue's mailbox had no room"),
             throttled_proposals: counter(
                 "warren_dead_letter_throttles_total",
@@ -97,11 +82,6 @@ impl Metrics {
             )),
         }
     }
-}
-
-/// Counts a message that a clean MQTT session's client is too slow for. Either it is dropped, or the session ends.
-pub fn count_slow_subscriber(ends_session: bool) {
-    if ends_session { METRICS.slow_subscribers.inc() } else { METRICS.dropped_messages.inc() }
 }
 
 /// All of the process's `warren_*` metrics, in Prometheus' text format.

@@ -1,9 +1,9 @@
 //! The two shells of a queue's state machine: a replica of a Raft group, and a transient queue without a log.
 
 use warren_directory::fairness::Turn;
+use warren_machines::base as machine;
 use warren_machines::metadata::Queue;
 use warren_machines::metadata::arguments::Arguments;
-use warren_machines::queue::machine::{self, Duty};
 
 pub mod actor;
 pub mod bodies;
@@ -11,7 +11,9 @@ mod browse;
 mod credit;
 mod dead_letters;
 mod demand;
+mod driver;
 mod ending;
+mod kinds;
 mod outbox;
 mod pending;
 mod placement;
@@ -27,6 +29,8 @@ mod unreachable;
 mod utilisation;
 
 pub use dead_letters::Revived;
+pub use driver::Driver;
+pub use kinds::{Kinds, MachineKind};
 pub use schedule::{Deadline, WakeSchedule};
 
 /// The settings for a new state machine: those from the queue's declaration, since they never change. Policies come
@@ -41,13 +45,10 @@ pub fn declared(queue: &Queue) -> machine::Config {
 
 /// The capacity of a queue's mailbox, in messages, and its actor's turn.
 ///
-/// An MQTT store or inbox can get a message from each device at once. If its mailbox dropped them, and Raft's messages
+/// A protocol's store or inbox can get a message from each device at once. If its mailbox dropped them, and Raft's messages
 /// with them, the devices' repeats would keep it full. With a common turn it would fall behind its thread's connections.
 fn allowance(queue: &Queue) -> (usize, Turn) {
-    match queue.settings.duty {
-        Duty::Queue => (1_024, Turn::default()),
-        Duty::Store | Duty::Inbox => (1 << 18, Turn::longer_by(25)),
-    }
+    if kinds::is_of_protocol(queue) { (1 << 18, Turn::longer_by(25)) } else { (1_024, Turn::default()) }
 }
 
 /// The settings now in force, with policies applied.

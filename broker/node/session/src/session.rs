@@ -14,13 +14,13 @@
 //!
 //! | for | methods |
 //! |---|---|
-//! | facts | `limits` `endpoints` `vhost` `catalog` `is_catalog_outdated` `now_ms` `random_name` |
+//! | facts | `limits` `endpoints` `certificate` `vhost` `catalog` `is_catalog_outdated` `now_ms` `random_name` |
 //! | the start and the end | `phase` `greeting` `introduce` `log_in` `tune` `open` `renew` `end` |
 //! | bytes and pace | `takes_input` `pause_input` `output_mut` `output_len` `add_work` `may_work` `requests_max` |
 //! | channels | `open_channel` `request` `check` `close_channel` `drop_channel` |
 //! | publishing | `is_alarmed` `block` `announce` `publish` `take_confirms` |
 //! | consuming | `consume` `consume_replies` `grant` `detach` `deliver` `next_tag` `count_untaken` `is_untaken_full` `settle` |
-//! | MQTT | `certificate` `identify_client` `inbox` `order` `retain`, `limited_queues` `count_deliveries` |
+//! | a protocol's own machines | `identify_client` `inbox` `call` `publish_to` `limited_queues` `count_deliveries` |
 //! | a shell, also a simulated one | `new` `id` `on_event` `complete` `on_tick` `on_lost` `set_alarms` `take_effects` `output` `on_written` `wants_input` `hold` `decide_reading` `end_turn` `has_logged_in` `is_drained` `is_over` `work` `unsettled_bytes` |
 //!
 //! Arguments and properties have the types of [`warren_model::types`].
@@ -37,15 +37,16 @@ use rustc_hash::FxHashMap;
 use warren_directory::direct_reply::{Registry, RegistryHandle, Reply, Token};
 use warren_directory::statistics::SessionTally;
 use warren_machines::auth::{BackendPair, Claim, Principal, Rights};
+pub use warren_machines::client::NackCause;
+use warren_machines::client::{ChannelId, QueueNotice, RequestKind};
 use warren_machines::metadata::{Catalog, Change, Queue, View};
-pub use warren_machines::queue::client::NackCause;
-use warren_machines::queue::client::{ChannelId, QueueNotice, RequestKind};
 use warren_model::name::{UserName, VhostName};
 pub use warren_model::refusal::{Reason, Refusal};
 use warren_proto::queue::Get;
 use warren_proto::record::{Command, SessionId};
 
 pub use self::access::Need;
+pub use self::calls::{Call, Expect};
 pub use self::certificate::Certificate;
 pub use self::confirm::Confirm;
 use self::consume::Consumer;
@@ -57,12 +58,10 @@ pub use self::ledger::Parcel;
 pub use self::life::{End, Phase};
 pub use self::limits::Limits;
 pub use self::memory::Buffered;
-pub use self::mqtt::{Expect, Order};
 pub use self::opening::Greeting;
 use self::operation::{DONE, Operation, Progress, Step};
 pub use self::protocol::{Drive, Name, Offer, Protocol};
-pub use self::queues::BatchSender;
-pub use self::queues::{OutputBacklog, Queues};
+pub use self::queues::{BatchSender, OutputBacklog, Queues};
 use self::replies::RepliesInTransit;
 pub use self::request::{Answer, Request};
 use self::routes::Routes;
@@ -72,6 +71,7 @@ pub use self::undecided::decided;
 
 mod access;
 mod back_pressure;
+mod calls;
 pub mod catch_up;
 mod certificate;
 mod confirm;
@@ -91,7 +91,6 @@ pub mod life;
 pub mod limits;
 mod memory;
 mod migration;
-mod mqtt;
 mod opening;
 mod operation;
 pub mod outflow;
@@ -224,7 +223,6 @@ pub struct Session {
     /// Large messages that were not yet sent to all their queues.
     deferred: deferred::Deferred,
     history_reads: HistoryReads,
-    page: Option<Box<mqtt::Page>>,
     routes: Routes,
     /// Queues that this session knows are deleted, because it had a consumer on them. Routing skips them while the
     /// metadata still contain them.
@@ -290,7 +288,6 @@ impl Session {
             tally: SessionTally::default(),
             deferred: deferred::Deferred::default(),
             history_reads: HistoryReads::default(),
-            page: None,
             routes: Routes::default(),
             ended_queues: Vec::new(),
             view,

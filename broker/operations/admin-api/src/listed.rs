@@ -19,15 +19,6 @@ pub const CONNECTIONS: &str = "pid name node host port peer_host peer_port user 
     ssl_cipher ssl_hash peer_cert_subject peer_cert_issuer peer_cert_validity timeout frame_max channel_max \
     client_properties connected_at recv_oct recv_cnt send_oct send_cnt send_pend memory";
 
-/// Beside [`CONNECTIONS`].
-pub const MQTT_CONNECTIONS: &str = "client_id conn_name connection_state clean_sess session_expiry_interval will_msg \
-    exchange prefetch messages_unconfirmed messages_unacknowledged user_property ssl_login_name";
-
-pub const MQTT_SESSIONS: &str = "client_id connected node connection disconnected_at expiry_s expires_at has_will \
-    queue subscription_count subscriptions";
-
-pub const RETAINED_MESSAGES: &str = "topic routing_key bytes expires_at";
-
 pub const CHANNELS: &str = "pid connection name number user realm vhost transactional confirm \
     consumer_count messages_unacknowledged messages_uncommitted acks_uncommitted messages_unconfirmed \
     prefetch_count global_prefetch_count";

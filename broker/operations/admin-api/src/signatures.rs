@@ -26,8 +26,6 @@ fn signature(verb: &str) -> Option<&'static str> {
         "clear_policy" | "clear_operator_policy" => "vhost policy",
         "clear_parameter" => "[vhost] [component] name",
         "delete_shovel" => "vhost shovel [force:boolean]",
-        "delete_mqtt_session" => "vhost client_id",
-        "delete_retained_message" => "vhost topic",
         "close_connections" => {
             "reason [vhost] [user] [pid] [connection] [limit:number] [global:boolean] [per_connection_delay:number]"
         }
@@ -50,7 +48,11 @@ fn type_of(value: &Value) -> &'static str {
 impl Request {
     /// Fails if the verb destroys something, and the fields are not the ones that it takes.
     pub fn check(&self) -> Result<(), Failure> {
-        let Some(signature) = signature(&self.verb) else { return Ok(()) };
+        signature(&self.verb).map_or(Ok(()), |signature| self.check_fields(signature))
+    }
+
+    /// Fails unless the fields are those of a signature such as `vhost queue [force:boolean]`.
+    pub fn check_fields(&self, signature: &str) -> Result<(), Failure> {
         let refused = |text| Failure::new(Cause::Usage, format!("{}: {text}", self.verb));
         let fields = signature.split(' ').map(|field| {
             let bare = field.trim_matches(['[', ']']);

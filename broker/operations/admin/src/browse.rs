@@ -16,7 +16,7 @@ use tokio::sync::{Mutex, oneshot};
 use warren_admin_api::{BrowsedRow, Cause, DeadLetterGroup, DeadLettersRow, FirstDeath, MessageRow, Scan};
 use warren_directory::contain::contain;
 use warren_directory::directory::Inbound;
-use warren_machines::queue::machine::{BrowseFrom, BrowsedMessage, BrowsedPart, MessageState};
+use warren_machines::base::{BrowseFrom, BrowsedMessage, BrowsedPart, MessageState};
 use warren_model::message::Message;
 use warren_model::message::format::own_sections;
 use warren_model::types::{Properties, Table, Value};

@@ -49,7 +49,7 @@ pub fn connection_fields(connection: &ConnectionInfo) -> Map<String, Value> {
         "state": connection.state,
         "flow_reason": optional(Some(&connection.flow_reason)),
         "container_id": optional(Some(&connection.container_id)),
-        "auth_mechanism": if connection.mqtt.is_some() { "none" } else { &connection.auth_mechanism },
+        "auth_mechanism": if connection.device.is_some() { "none" } else { &connection.auth_mechanism },
         "host": connection.local.ip(),
         "port": connection.local.port(),
         "peer_host": connection.peer.ip(),
@@ -113,7 +113,7 @@ pub fn consumer_fields(consumer: &Consumer) -> (Value, Table) {
 }
 
 /// Lets the thread's other tasks run in between, because it may be the metadata's thread and there may be a crowd.
-pub(super) async fn map_in_turns<T, U>(items: Vec<T>, convert: impl Fn(T) -> U) -> Vec<U> {
+pub async fn map_in_turns<T, U>(items: Vec<T>, convert: impl Fn(T) -> U) -> Vec<U> {
     let mut converted = Vec::with_capacity(items.len());
     for item in items {
         converted.push(convert(item));
@@ -123,7 +123,7 @@ pub(super) async fn map_in_turns<T, U>(items: Vec<T>, convert: impl Fn(T) -> U) 
 }
 
 impl Admin {
-    pub(super) fn pid(&self, session: SessionId) -> String {
+    pub fn pid(&self, session: SessionId) -> String {
         pid(&self.name_of(session.node), session.id)
     }
 
@@ -139,7 +139,7 @@ impl Admin {
             let (id, now) = (connection.session.id, connection.traffic.now);
             connection.traffic = Reading { now, ..statistics.traffic(id, spans).unwrap_or_default() };
             connection.channels.retain(|channel| with_channels && channel.amqp10.is_none());
-            connection.mqtt.iter_mut().for_each(|mqtt| mqtt.subscriptions.clear());
+            connection.device.iter_mut().for_each(|device| device.subscriptions.clear());
             for channel in &mut connection.channels {
                 (channel.messages, channel.idle_since_ms) =
                     statistics.channel(id, channel.number, spans).unwrap_or_default();
@@ -150,11 +150,12 @@ impl Admin {
     }
 
     /// The connections of the nodes that answer.
-    pub(super) async fn reachable_connections(&self, with_channels: bool) -> Vec<ConnectionInfo> {
+    pub async fn reachable_connections(&self, with_channels: bool) -> Vec<ConnectionInfo> {
         self.read_all(Question::Connections { with_channels, spans: Spans::default() }).await
     }
 
-    fn connection_row(&self, connection: ConnectionInfo) -> String {
+    /// A connection in listings.
+    pub fn connection_row(&self, connection: ConnectionInfo) -> Value {
         let mut fields = connection_fields(&connection);
         fields.values_mut().filter(|value| value.is_null()).for_each(|value| *value = "".into());
         let mut row = Value::Object(fields);
@@ -163,34 +164,17 @@ impl Admin {
         row["protocol_title"] = connection.protocol_title.into();
         row["client_properties"] = json!(Arguments::from(&connection.client_properties));
         row["memory"] = connection.memory.into();
-        if let Some(mqtt) = connection.mqtt {
-            let of_user = connection.client_properties.get("user_property").and_then(|value| value.as_table());
-            row["user_property"] = json!(of_user.map(Arguments::from).unwrap_or_default());
-            row["conn_name"] = connection.name.into();
-            row["connection_state"] = connection.state.into();
-            row["ssl_login_name"] =
-                if connection.auth_mechanism == "EXTERNAL" { &connection.user } else { "none" }.into();
-            row["client_id"] = mqtt.client_id.into();
-            row["clean_sess"] = mqtt.clean_start.into();
-            row["session_expiry_interval"] = mqtt.session_expiry_s.into();
-            row["will_msg"] = mqtt.has_will.into();
-            row["exchange"] = mqtt.exchange.into();
-            row["prefetch"] = mqtt.prefetch.into();
-            row["messages_unconfirmed"] = mqtt.unconfirmed.into();
-            row["messages_unacknowledged"] = mqtt.unacknowledged.into();
+        for (column, value) in connection.device.into_iter().flat_map(|device| device.columns) {
+            row[column] = value;
         }
-        row.to_string()
+        row
     }
 
     pub(super) async fn list_connections(&self) -> Rows {
-        Ok(map_in_turns(self.reachable_connections(false).await, |connection| self.connection_row(connection)).await)
-    }
-
-    /// The connections that have sent CONNECT, and whose protocol's title begins with `title`.
-    pub(super) async fn list_mqtt_connections(&self, title: &str) -> Rows {
-        let mut all = self.reachable_connections(false).await;
-        all.retain(|one| one.protocol_title.starts_with(title) && one.mqtt.iter().any(|it| !it.client_id.is_empty()));
-        Ok(map_in_turns(all, |connection| self.connection_row(connection)).await)
+        Ok(map_in_turns(self.reachable_connections(false).await, |connection| {
+            self.connection_row(connection).to_string()
+        })
+        .await)
     }
 
     pub(super) async fn list_amqp10_connections(&self) -> Rows {

@@ -130,8 +130,6 @@ impl Admin {
             // Clients and other brokers.
             "list_connections" => self.list_connections().boxed(),
             "list_amqp10_connections" => self.list_amqp10_connections().boxed(),
-            "list_mqtt_connections" => self.list_mqtt_connections("MQTT").boxed(),
-            "list_web_mqtt_connections" => self.list_mqtt_connections("Web MQTT").boxed(),
             "list_channels" => self.list_channels().boxed(),
             "list_sessions" => self.rows_of_all(Question::Sessions { connection: None }).map(Ok).boxed(),
             "list_links" => self.rows_of_all(Question::Links).map(Ok).boxed(),
@@ -142,13 +140,6 @@ impl Admin {
             "restart_shovel" | "restart_federation_link" => self.restart_bridge(request).boxed(),
             "delete_shovel" => self.submit(self.delete_shovel(request)?),
             "migrate" => self.migrate(request.clone()).boxed(),
-
-            // MQTT's sessions and retained messages.
-            "list_mqtt_sessions" => self.list_mqtt_sessions(request).boxed(),
-            "delete_mqtt_session" => self.delete_mqtt_session(request).boxed(),
-            "list_retained_messages" => self.list_retained_messages(request).boxed(),
-            "get_retained_message" => self.get_retained_message(request).boxed(),
-            "delete_retained_message" => self.delete_retained_message(request).boxed(),
 
             // Replicas and the cluster's members.
             "quorum_status" => self.quorum_status(request).boxed(),
@@ -191,7 +182,9 @@ impl Admin {
             "force_alarm" => rows(self.force_alarm(request.is_set("is_disk"), request.is_set("on"))?),
             "trace_on" => rows(self.trace_here(vhost, true)?),
             "trace_off" => rows(self.trace_here(vhost, false)?),
-            verb => return Err(Failure::new(Cause::Usage, format!("the node does not understand the call: {verb}"))),
+            verb => self.handle_for_protocol(request).unwrap_or_else(|| {
+                Err(Failure::new(Cause::Usage, format!("the node does not understand the call: {verb}")))
+            })?,
         })
     }
 

@@ -3,9 +3,9 @@
 use serde_json::Value;
 use warren_admin_api::{Cause, FindingRow, OverruledRow, SettingRow, Severity};
 use warren_directory::statistics::{QueueFigures, RowKind, Spans};
+use warren_machines::base::{Balance, Losses};
 use warren_machines::metadata::arguments::{Arguments, Overflow};
 use warren_machines::metadata::{Kind, Queue};
-use warren_machines::queue::machine::{Balance, Losses};
 use warren_proto::record::Exit;
 
 use super::definitions::arguments::to_json;

@@ -63,12 +63,12 @@ pub mod log_line;
 mod logins;
 mod members;
 mod migration;
-mod mqtt;
 mod node;
 mod nodes;
 mod one_shot;
 mod partitions;
 mod peek;
+pub mod protocols;
 pub mod queue_row;
 mod queues;
 pub mod redundancy;
@@ -123,6 +123,7 @@ pub struct Parts {
     pub certificates: Vec<Credentials>,
     pub logins: Arc<Logins>,
     pub actions_tx: actions::Sender,
+    pub protocols: protocols::Protocols,
 }
 
 /// This node's identity and settings.
@@ -145,7 +146,8 @@ struct NodeInfo {
     /// The hash algorithm for new passwords.
     password_hashing: Algorithm,
     rules: Rules,
-    mqtt: warren_machines::mqtt_settings::Settings,
+    sections: warren_config::protocols::Sections,
+    protocols: protocols::Protocols,
     /// The node's configuration, as `environment` reports it.
     environment: serde_json::Value,
     traces: Traces,
@@ -218,7 +220,8 @@ pub struct State {
 impl Admin {
     /// Creates the handler of admin requests. It runs them on the current arbiter.
     pub fn new(config: &Config, parts: Parts) -> Self {
-        let Parts { directory, metadata, transport, alarms, counts, certificates, logins, actions_tx } = parts;
+        let Parts { directory, metadata, transport, alarms, counts, certificates, logins, actions_tx, protocols } =
+            parts;
         let mut names: BTreeMap<NodeId, String> = config
             .cluster
             .seeds
@@ -239,7 +242,8 @@ impl Admin {
             loopback_users: config.users.loopback_users.clone(),
             password_hashing: config.users.password_hashing,
             rules: Rules::of(config),
-            mqtt: config.mqtt.settings(&config.limits),
+            sections: config.protocols.clone(),
+            protocols,
             environment: environment::of(config),
             traces: Traces::default(),
             consumer_timeout_ms: Arc::new(AtomicU64::new(config.amqp.consumer_timeout_ms)),

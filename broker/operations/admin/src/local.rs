@@ -3,9 +3,9 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
-use warren_admin_api::{ReplayRow, Scan};
+use warren_admin_api::{ReplayRow, Request, Scan};
+use warren_directory::directory::Inbound;
 pub use warren_directory::directory::Replica;
-use warren_directory::directory::{Inbound, StoreQuery};
 use warren_directory::mailbox::MailboxRef;
 use warren_directory::statistics::{RowKind, Spans};
 use warren_machines::backup::Ask;
@@ -65,12 +65,8 @@ pub(super) enum Question {
     Migration { vhost: String },
     /// Asks the node to scan a queue's messages if it leads the queue. [`Projection`] selects the kind of result.
     Browse { group: u64, scan: Scan, projection: Projection },
-    /// Asks the node that leads this MQTT store for one row, a [`StorePage`](warren_directory::directory::StorePage).
-    StorePage { group: u64, query: StoreQuery },
-    /// Asks the node that leads this MQTT store for one row: the retained message with this routing key, or null.
-    Retained { group: u64, key: String },
-    /// Asks for a row for each of these MQTT connections that the node has, with the first of its subscriptions.
-    Subscriptions { sessions: Vec<SessionId>, each_max: usize },
+    /// Tells the node to perform this encoded request with a protocol's verb. A failure has no rows.
+    Protocol { request: String },
     /// Asks those of these queues that the node leads to perform a step of a backup: one row for each.
     Backup(Ask),
     /// Asks for the part of the node's statistics that [`RowKind`] selects.
@@ -137,11 +133,11 @@ impl Admin {
                 Vec::new()
             }
             Question::Browse { group, scan, projection } => self.browse_here(*group, scan, *projection).await,
-            Question::StorePage { group, query } => {
-                self.store_page_here(*group, query.clone()).await.iter().map(json).collect()
+            Question::Protocol { request } => {
+                let Ok(request) = Request::decode(request) else { return Vec::new() };
+                let Some(Ok(handling)) = self.handle_for_protocol(&request) else { return Vec::new() };
+                handling.await.unwrap_or_default()
             }
-            Question::Retained { group, key } => Vec::from_iter(self.retained_here(*group, key).await),
-            Question::Subscriptions { sessions, each_max } => self.own_subscriptions(sessions, *each_max).await,
             Question::Backup(ask) => self.back_up_here(ask).await.0,
             Question::ForgetLogins { node } => {
                 if *node == self.directory.node() {

@@ -158,13 +158,13 @@ impl Admin {
         Ok(queue)
     }
 
-    /// The vhost's MQTT store, or the ended queue `amq.ended.ID`. Only the commands for replicas and `delete_queue` know
+    /// A protocol's store, or the ended queue `amq.ended.ID`. Only the commands for replicas and `delete_queue` know
     /// these names.
     pub(super) fn hidden_named(&self, vhost: &str, name: &str) -> Option<Arc<Queue>> {
         let catalog = self.view.catalog();
         match name.strip_prefix("amq.ended.") {
             Some(id) => catalog.ended_queues(vhost).find(|queue| queue.group.to_string() == id).cloned(),
-            None => catalog.store(vhost).filter(|_| name == Queue::STORE_NAME).cloned(),
+            None => catalog.store(vhost, name).cloned(),
         }
     }
 

@@ -8,8 +8,8 @@ use serde::ser::{Serialize, SerializeMap as _, Serializer};
 use warren_cluster::{GroupId, NodeId};
 use warren_directory::directory::{Consumer, Details, Replica};
 use warren_directory::statistics::{QueueFigures, QueueGauges};
+use warren_machines::base::Balance;
 use warren_machines::metadata::{Kind, Queue};
-use warren_machines::queue::machine::Balance;
 
 use super::definitions::arguments::to_json;
 use super::members::counted_by;

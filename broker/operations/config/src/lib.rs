@@ -18,25 +18,36 @@ use warren_host::resources::{Watermark, memory_bytes};
 use warren_machines::auth::Credentials;
 use warren_machines::metadata::reconciler;
 
+// The tests check all options together, so they compile those of the protocols in.
+#[cfg(test)]
+extern crate self as warren_config;
+#[cfg(test)]
+#[path = "../../../protocols/mqtt/src"]
+#[allow(dead_code, unreachable_pub, reason = "the protocol uses the rest")]
+mod mqtt {
+    pub mod options;
+    pub mod settings;
+}
+
 pub mod auth;
 pub mod defaults;
 pub mod listeners;
-pub mod mqtt;
-mod options;
+pub mod options;
 pub mod plugins;
 mod print;
-mod rabbitmq;
+pub mod protocols;
+pub mod rabbitmq;
 mod sections;
 mod sources;
 #[cfg(test)]
 mod tests;
-mod tls;
+pub mod tls;
 mod values;
 
 pub use rabbitmq::{Findings, Note, size as rabbitmq_size};
 use rabbitmq::{Reader, Translation};
 pub use sections::*;
-pub use sources::{CONFIG_VARIABLE, command};
+pub use sources::{CONFIG_VARIABLE, Value, command};
 pub use values::{Address, LogFormat, Member, Secret, log_directives};
 
 /// The exit status of a node whose configuration is wrong (`EX_CONFIG`).
@@ -272,6 +283,7 @@ impl Config {
         if self.auth.uses(warren_machines::auth::BackendKind::OAuth2) {
             self.oauth2.check()?;
         }
+        self.protocols.iter().try_for_each(|section| section.check(self))?;
         tls::check(self)?;
         auth::console::check(self)?;
         let fits_frame = self.limits.unapplied_bytes_max >= self.amqp.frame_max.into();
@@ -280,9 +292,10 @@ impl Config {
 }
 
 /// A broken constraint between options: the key that should be changed, and why.
-type Conflict = (String, String);
+pub type Conflict = (String, String);
 
-fn require(holds: bool, key: &str, reason: impl Into<String>) -> Result<(), Conflict> {
+/// Fails with the key and the reason unless the constraint holds.
+pub fn require(holds: bool, key: &str, reason: impl Into<String>) -> Result<(), Conflict> {
     if holds { Ok(()) } else { Err((key.to_owned(), reason.into())) }
 }
 

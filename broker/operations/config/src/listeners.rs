@@ -12,8 +12,8 @@ use crate::{Address, Config};
 pub enum Serves {
     Cluster,
     Amqp,
-    Mqtt,
-    WebMqtt,
+    /// The protocol whose section has this name.
+    Protocol(&'static str),
     Api,
     Metrics,
 }
@@ -31,32 +31,35 @@ pub struct Listener {
     pub expects_proxy: bool,
     /// The prefix of its TLS options, and their values. Peer links have their TLS apart from this list.
     pub tls: Option<(&'static str, Settings)>,
+    /// `None` unless its clients connect with WebSocket.
+    pub websocket: Option<WebSocket>,
+}
+
+/// What a listener accepts in the handshake of WebSocket.
+#[derive(Debug, Clone)]
+pub struct WebSocket {
+    pub path: String,
+    /// Empty: all.
+    pub origins: Vec<String>,
+    pub subprotocols: &'static [&'static str],
 }
 
 impl Config {
     /// All listeners, including the disabled ones.
     pub fn listeners(&self) -> Vec<Listener> {
-        let Self { cluster, amqp, tls, mqtt, management, prometheus, .. } = self;
+        let Self { cluster, amqp, tls, protocols, management, prometheus, .. } = self;
         let between_nodes = "inter-node and CLI tool communication";
         let amqp_names = &["amqp", "amqp091", "amqp0.9.1", "amqp0-9-1", "amqp10", "amqp1.0", "amqp1-0"];
         let amqps_names = &["amqp/ssl", "amqps", "amqp/tls"];
-        let web = &mqtt.websocket;
-        let web_names = &["http/web-mqtt", "web-mqtt", "web_mqtt", "webmqtt"];
-        let web_tls_names = &["https/web-mqtt", "web-mqtt/ssl", "web-mqtt/tls", "web_mqtt/ssl", "web_mqtt/tls"];
-        vec![
+        let mut all = vec![
             Listener::new(Serves::Cluster, &["clustering"], between_nodes, std::slice::from_ref(&cluster.listen)),
             Listener::new(Serves::Amqp, amqp_names, "AMQP 0-9-1 and AMQP 1-0", &amqp.listen).proxy(amqp.proxy_protocol),
             Listener::new(Serves::Amqp, amqps_names, "AMQP 0-9-1 and AMQP 1-0 over TLS", &tls.listen)
                 .proxy(amqp.proxy_protocol)
                 .tls("tls.", tls.settings.clone()),
-            Listener::new(Serves::Mqtt, &["mqtt"], "MQTT", &mqtt.listen).proxy(mqtt.proxy_protocol),
-            Listener::new(Serves::Mqtt, &["mqtt/ssl", "mqtts", "mqtt/tls"], "MQTT over TLS", &mqtt.tls_listen)
-                .proxy(mqtt.proxy_protocol)
-                .tls("tls.", tls.settings.clone()),
-            Listener::new(Serves::WebMqtt, web_names, "MQTT over WebSockets", &web.listen).proxy(web.proxy_protocol),
-            Listener::new(Serves::WebMqtt, web_tls_names, "MQTT over WebSockets with TLS", &web.tls_listen)
-                .proxy(web.proxy_protocol)
-                .tls("mqtt.websocket_tls_", tls.for_https(&web.tls)),
+        ];
+        all.extend(protocols.iter().flat_map(|section| section.listeners(self)));
+        all.extend([
             Listener::new(Serves::Api, &["http"], "HTTP API", &management.listen).proxy(management.proxy_protocol),
             Listener::new(Serves::Api, &["https"], "HTTP API", &management.tls_listen)
                 .proxy(management.proxy_protocol)
@@ -64,20 +67,21 @@ impl Config {
             Listener::new(Serves::Metrics, &["http/prometheus"], "Prometheus metrics", &prometheus.listen),
             Listener::new(Serves::Metrics, &["https/prometheus"], "Prometheus metrics", &prometheus.tls_listen)
                 .tls("prometheus.tls_", tls.for_https(&prometheus.tls)),
-        ]
+        ]);
+        all
     }
 }
 
 impl Listener {
-    fn new(serves: Serves, names: &'static [&str], purpose: &'static str, addresses: &[Address]) -> Self {
-        Self { serves, names, purpose, addresses: addresses.to_vec(), expects_proxy: false, tls: None }
+    pub fn new(serves: Serves, names: &'static [&str], purpose: &'static str, addresses: &[Address]) -> Self {
+        Self { serves, names, purpose, addresses: addresses.to_vec(), expects_proxy: false, tls: None, websocket: None }
     }
 
-    fn proxy(self, expects_proxy: bool) -> Self {
+    pub fn proxy(self, expects_proxy: bool) -> Self {
         Self { expects_proxy, ..self }
     }
 
-    fn tls(self, prefix: &'static str, settings: Settings) -> Self {
+    pub fn tls(self, prefix: &'static str, settings: Settings) -> Self {
         Self { tls: Some((prefix, settings)), ..self }
     }
 

@@ -4,34 +4,41 @@ use std::ops::RangeInclusive;
 use std::sync::LazyLock;
 
 use crate::Config;
+use crate::protocols::{Section, Sections};
 use crate::rabbitmq::Spelling;
 use crate::sources::Value;
 
-pub(crate) mod parsers;
+pub mod parsers;
 
 /// All options, grouped by section.
-pub(crate) static OPTIONS: LazyLock<Vec<Opt>> = LazyLock::new(Config::options);
+pub(crate) static OPTIONS: LazyLock<Vec<Opt>> = LazyLock::new(|| {
+    let mut all = Config::options();
+    let at = all.iter().rposition(|option| option.section == "tls").map_or(0, |last| last + 1);
+    all.splice(at..at, Sections::default().iter().flat_map(Section::all_options));
+    all
+});
 
 /// Validates the value, then sets it. The error says what the value must be.
 type Setter<T> = Box<dyn Fn(&mut T, &Value) -> Result<(), String> + Send + Sync>;
 
 /// An option that sets a `T`, or a field within it.
-pub(crate) struct Opt<T = Config> {
-    pub(crate) section: &'static str,
-    pub(crate) name: String,
+pub struct Opt<T = Config> {
+    pub section: &'static str,
+    pub name: String,
     /// The value's placeholder in the help text.
-    pub(crate) shape: String,
-    pub(crate) help: &'static str,
+    pub shape: String,
+    pub help: &'static str,
     /// Whether its value is redacted in messages.
-    pub(crate) secret: bool,
+    pub secret: bool,
     /// The valid values of a number or a size.
-    pub(crate) range: RangeInclusive<i64>,
+    pub range: RangeInclusive<i64>,
     /// See [`Opt::rabbitmq`].
-    pub(crate) rabbitmq: Vec<(&'static str, Spelling)>,
-    pub(crate) set: Setter<T>,
+    pub rabbitmq: Vec<(&'static str, Spelling)>,
+    pub set: Setter<T>,
 }
 
 /// Defines structs, their defaults and their `options()`.
+#[macro_export]
 macro_rules! sections {
     ($($(#[$about:meta])* pub struct $name:ident {
         $($(#[doc = $doc:literal])* $field:ident: $type:ty $(= $default:expr)? => $options:expr,)*
@@ -59,19 +66,20 @@ macro_rules! sections {
 }
 
 /// The options for the fields of a struct that is defined elsewhere.
+#[macro_export]
 macro_rules! fields {
     ($owner:ident { $($(#[doc = $doc:literal])* $field:ident => $options:expr,)* }) => {{
         let mut all = Vec::<Opt<$owner>>::new();
-        $(crate::options::add(&mut all, stringify!($field), &[$($doc),*], |owner| &mut owner.$field, $options);)*
+        $($crate::options::add(&mut all, stringify!($field), &[$($doc),*], |owner| &mut owner.$field, $options);)*
         all
     }};
 }
 
-pub(crate) use {fields, sections};
+pub use {fields, sections};
 
 /// Adds the options of a field to those of its struct. An option has its name and its help from the innermost field, and
 /// its section from the outermost one.
-pub(crate) fn add<S: 'static, T: 'static>(
+pub fn add<S: 'static, T: 'static>(
     all: &mut Vec<Opt<S>>,
     field: &'static str,
     docs: &[&'static str],
@@ -85,7 +93,7 @@ pub(crate) fn add<S: 'static, T: 'static>(
     }
 }
 
-pub(crate) fn prefixed<T>(prefix: &str, options: Vec<Opt<T>>) -> Vec<Opt<T>> {
+pub fn prefixed<T>(prefix: &str, options: Vec<Opt<T>>) -> Vec<Opt<T>> {
     options.into_iter().map(|option| Opt { name: format!("{prefix}{}", option.name), ..option }).collect()
 }
 
@@ -97,44 +105,44 @@ impl<T> From<Opt<T>> for Vec<Opt<T>> {
 
 impl<T> Opt<T> {
     /// An option that has no name yet.
-    pub(crate) fn new(shape: &str, parse: impl Fn(&Value) -> Result<T, String> + Send + Sync + 'static) -> Self {
+    pub fn new(shape: &str, parse: impl Fn(&Value) -> Result<T, String> + Send + Sync + 'static) -> Self {
         let set: Setter<T> = Box::new(move |field, value| parse(value).map(|parsed| *field = parsed));
         let (name, shape) = (String::new(), shape.to_owned());
         Self { section: "", name, shape, help: "", secret: false, range: 0..=0, rabbitmq: Vec::new(), set }
     }
 
-    pub(crate) fn shape(self, shape: &str) -> Self {
+    pub fn shape(self, shape: &str) -> Self {
         Self { shape: shape.to_owned(), ..self }
     }
 
-    pub(crate) fn secret(self) -> Self {
+    pub fn secret(self) -> Self {
         Self { secret: true, ..self }
     }
 
     /// Adds a key of `rabbitmq.conf` that sets this option. Keys that mean the same are separated by spaces. The key of a
     /// later call wins, or the lower value if both are limits.
-    pub(crate) fn rabbitmq(mut self, keys: &'static str, spelling: Spelling) -> Self {
+    pub fn rabbitmq(mut self, keys: &'static str, spelling: Spelling) -> Self {
         self.rabbitmq.push((keys, spelling));
         self
     }
 
     /// Whether its keys begin with a dot, because they lie below the key of a listener, such as `ssl_options`.
-    pub(crate) fn is_of_erlang_tls(&self) -> bool {
+    pub fn is_of_erlang_tls(&self) -> bool {
         self.rabbitmq.iter().any(|(keys, _)| keys.starts_with('.'))
     }
 
     /// The option's key in the file, such as `amqp.heartbeat_s`.
-    pub(crate) fn key(&self) -> String {
+    pub fn key(&self) -> String {
         format!("{}.{}", self.section, self.name)
     }
 
     /// The option's environment variable, such as `WARREN_AMQP_HEARTBEAT_S`.
-    pub(crate) fn variable(&self) -> String {
+    pub fn variable(&self) -> String {
         format!("WARREN_{}_{}", self.section, self.name).to_uppercase()
     }
 }
 
 /// The option with this key.
-pub(crate) fn find(key: &str) -> Option<&'static Opt> {
+pub fn find(key: &str) -> Option<&'static Opt> {
     OPTIONS.iter().find(|option| key.split_once('.') == Some((option.section, &option.name)))
 }

@@ -26,7 +26,6 @@ mod entries;
 mod http;
 mod keys;
 mod ldap;
-mod mqtt;
 mod node;
 mod oauth2;
 mod shell;
@@ -34,9 +33,9 @@ mod shell;
 mod tests;
 mod tls;
 
-use entries::{Entry, Variables};
-pub(crate) use keys::Spelling;
-pub use keys::size;
+use entries::Variables;
+pub use entries::{Entry, take, take_list};
+pub use keys::{Spelling, address, everywhere, listeners, size};
 pub(super) use node::has_run;
 
 /// What a starting node logs about RabbitMQ's configuration. It never contains a secret.
@@ -83,7 +82,7 @@ pub(super) enum Reader {
 }
 
 #[derive(Default)]
-pub(super) struct Translation {
+pub struct Translation {
     pub(super) settings: Vec<Setting>,
     pub(super) found: Findings,
     /// A line for each key that is obeyed.
@@ -105,7 +104,8 @@ impl Translation {
         self
     }
 
-    fn set(&mut self, key: &str, value: Value, place: &Place) {
+    /// Sets one of our options.
+    pub fn set(&mut self, key: &str, value: Value, place: &Place) {
         let option = options::find(key).expect("the key is one of ours");
         self.settings.push(Setting { option, value, place: place.clone() });
     }
@@ -114,7 +114,7 @@ impl Translation {
         self.set(key, Value::Untyped(text.to_string()), place);
     }
 
-    fn warn(&mut self, text: String) {
+    pub fn warn(&mut self, text: String) {
         self.found.notes.push(Note::Warning(text));
     }
 
@@ -156,14 +156,16 @@ pub(super) fn translate(
     node::translate(own, &mut variables, &mut entries, reader, &mut out)?;
     keys::translate(&mut entries, &mut out)?;
     let enabled = read_plugins(config_dir, &mut variables, &mut entries, &mut out);
-    mqtt::translate(&enabled, &mut entries, &mut out)?;
-    // The keys of a login backend that no chain has restrict nothing, nor do those of MQTT without a port.
+    own.protocols.iter().try_for_each(|section| section.translate(&enabled, &mut entries, &mut out))?;
+    // The keys of a login backend that no chain has restrict nothing, nor do those of a protocol without a port.
     let theirs = Config::of(&out.settings)?;
     let unused = BackendKind::ALL.into_iter().filter(|kind| !own.auth.uses(*kind) && !theirs.auth.uses(*kind));
     let mut ignored_keys = own.rabbitmq.ignored_keys.clone();
     ignored_keys.extend(unused.map(|kind| format!("auth_{}", kind.name())));
-    if !own.mqtt.listens() && !theirs.mqtt.listens() {
-        ignored_keys.push("{mqtt,web_mqtt}".into());
+    for (section, their_section) in own.protocols.iter().zip(theirs.protocols.iter()) {
+        let mut listeners = section.listeners(own).into_iter().chain(their_section.listeners(&theirs));
+        ignored_keys
+            .extend(listeners.all(|listener| listener.addresses.is_empty()).then(|| section.rabbitmq_keys().into()));
     }
     out.found.notes.extend(entries.iter().filter_map(|entry| classes::note(entry, &ignored_keys)));
     variables.note(&mut out);

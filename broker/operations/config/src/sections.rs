@@ -22,8 +22,9 @@ use warren_proto::version;
 use crate::defaults::{self, Rule};
 use crate::options::parsers::*;
 use crate::options::{Opt, fields, prefixed, sections};
+use crate::protocols::Sections;
 use crate::rabbitmq::Spelling::{Count, Level, Limit, Locator, Path, Same, Switch, Words};
-use crate::{Address, Findings, LogFormat, Member, Secret, auth, mqtt, tls};
+use crate::{Address, Findings, LogFormat, Member, Secret, auth, tls};
 
 const LOCATORS: &[(&str, LeaderLocator)] =
     &[("client-local", LeaderLocator::ClientLocal), ("balanced", LeaderLocator::Balanced)];
@@ -36,7 +37,7 @@ const CERT_LOGINS: &[(&str, CertLogin)] = &[
     ("common_name", CertLogin::CommonName),
     ("subject_alternative_name", CertLogin::SubjectAlternativeName),
 ];
-pub(crate) const SAN_TYPES: &[(&str, SanType)] =
+pub const SAN_TYPES: &[(&str, SanType)] =
     &[("dns", SanType::Dns), ("email", SanType::Email), ("ip", SanType::Ip), ("uri", SanType::Uri)];
 const ALGORITHMS: &[(&str, Algorithm)] =
     &[("argon2id", Algorithm::Argon2id), ("sha256", Algorithm::Sha256), ("sha512", Algorithm::Sha512)];
@@ -49,7 +50,8 @@ sections! {
         cluster: Cluster => Cluster::options(),
         amqp: Amqp => Amqp::options(),
         tls: Tls => Tls::options(),
-        mqtt: mqtt::Mqtt => mqtt::Mqtt::options(),
+        /// They have their options themselves.
+        protocols: Sections => Vec::new(),
         management: Management => Management::options(),
         prometheus: Prometheus => Prometheus::options(),
         users: Users => Users::options(),

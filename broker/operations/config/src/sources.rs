@@ -49,7 +49,7 @@ impl Setting {
 
 /// A value as it was written.
 #[derive(Debug, Clone, PartialEq)]
-pub(super) enum Value {
+pub enum Value {
     Integer(i64),
     /// A float, in its original spelling.
     Fraction(String),

@@ -15,7 +15,7 @@ const CRL_CHECKS: &[(&str, CrlCheck)] = &[
 ];
 
 /// The TLS options of one section, except for those that do not apply there.
-pub(crate) fn options(prefix: &str, except: &[&str]) -> Vec<Opt<Settings>> {
+pub fn options(prefix: &str, except: &[&str]) -> Vec<Opt<Settings>> {
     let mut all = fields!(Settings {
         /// The name that other brokers' certificates must have
         server_name =>
@@ -88,8 +88,6 @@ pub(crate) fn check(config: &Config) -> Result<(), Conflict> {
         let reason = "cluster.tls_cert_file, tls_key_file and tls_ca_file go together";
         require(is_off || file.is_some(), &format!("cluster.tls_{name}"), reason)?;
     }
-    let has_certificate = config.mqtt.tls_listen.is_empty() || config.tls.settings.cert_file.is_some();
-    require(has_certificate, "tls.cert_file", "must be given with mqtt.tls_listen")?;
     for listener in config.listeners() {
         let Some((prefix, tls)) = listener.tls else { continue };
         let listens = !listener.addresses.is_empty();

@@ -27,7 +27,7 @@ use super::plan::{Plan, Prepare};
 pub(super) const TIMEOUT_S: u64 = 60;
 pub(super) const LONG_TIMEOUT_S: u64 = 300;
 
-pub(super) struct Command {
+pub struct Command {
     line: clap::Command,
     /// The request's virtual host, given that of `-p`.
     vhost: fn(Option<&str>) -> Option<&str>,
@@ -35,7 +35,7 @@ pub(super) struct Command {
 }
 
 /// `usage` is the command's name, and those of its first arguments that need no help text.
-pub(super) fn command(usage: &'static str, about: &'static str) -> Command {
+pub fn command(usage: &'static str, about: &'static str) -> Command {
     let (name, arguments) = usage.split_once(' ').unwrap_or((usage, ""));
     let line = clap::Command::new(name).args(arguments.split_whitespace().map(|syntax| arg(syntax, "")));
     let plan = Plan { name, request: Request::new(name), timeout_s: TIMEOUT_S, ..Plan::default() };
@@ -62,11 +62,11 @@ fn split(text: &'static str, at: &str) -> (&'static str, Option<&'static str>) {
 }
 
 impl Command {
-    pub(super) fn arg(self, syntax: &'static str, help: &'static str) -> Self {
+    pub fn arg(self, syntax: &'static str, help: &'static str) -> Self {
         self.args([arg(syntax, help)])
     }
 
-    pub(super) fn typed(self, syntax: &'static str, help: &'static str, parser: impl Into<ValueParser>) -> Self {
+    pub fn typed(self, syntax: &'static str, help: &'static str, parser: impl Into<ValueParser>) -> Self {
         self.args([arg(syntax, help).value_parser(parser.into())])
     }
 
@@ -104,7 +104,7 @@ impl Command {
     }
 
     /// The request names no virtual host.
-    pub(super) fn global(self) -> Self {
+    pub fn global(self) -> Self {
         Self { vhost: |_| None, ..self }
     }
 
@@ -117,7 +117,7 @@ impl Command {
         Self { plan: Plan { prepare: Some(prepare), ..self.plan }, ..self }
     }
 
-    pub(super) fn banner(self, banner: &'static str) -> Self {
+    pub fn banner(self, banner: &'static str) -> Self {
         Self { plan: Plan { banner, ..self.plan }, ..self }
     }
 
@@ -130,7 +130,7 @@ impl Command {
         Self { plan: Plan { waits: true, timeout_s: LONG_TIMEOUT_S, ..self.plan }, ..self }
     }
 
-    pub(super) fn output(self, output: Output) -> Self {
+    pub fn output(self, output: Output) -> Self {
         Self { plan: Plan { output: Some(output), ..self.plan }, ..self }
     }
 
@@ -145,7 +145,7 @@ impl Command {
     }
 
     /// Prints the rows with these columns, or with all their fields if none is named.
-    pub(super) fn rows(mut self, columns: &str) -> Self {
+    pub fn rows(mut self, columns: &str) -> Self {
         self.plan.columns = Columns::of(columns, false);
         self.output(output::rows)
     }
@@ -157,7 +157,7 @@ impl Command {
     }
 
     /// Like [`Self::rows`], but the operator may choose among `all` columns.
-    pub(super) fn columns(mut self, usual: &str, all: fn() -> Vec<String>) -> Self {
+    pub fn columns(mut self, usual: &str, all: fn() -> Vec<String>) -> Self {
         self.plan.all_columns = Some(all);
         self.arg("[COLUMNS]...", "").rows(usual)
     }

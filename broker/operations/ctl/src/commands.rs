@@ -1,13 +1,25 @@
 //! Every command, in the order of the help. [`command`](super::command) explains the entries.
 
+use std::sync::OnceLock;
+
 use super::command::Command;
 
 mod diagnostics;
 mod general;
 mod messages;
-mod mqtt;
 mod nodes;
 mod settings;
+
+static PROTOCOLS: OnceLock<Vec<fn() -> Vec<Command>>> = OnceLock::new();
+
+/// Adds the protocols' commands to the command line of this process. Only the first call counts.
+pub fn register(protocols: Vec<fn() -> Vec<Command>>) {
+    PROTOCOLS.get_or_init(|| protocols);
+}
+
+fn of_protocols() -> Vec<Command> {
+    PROTOCOLS.get().into_iter().flatten().flat_map(|commands| commands()).collect()
+}
 
 pub(super) fn all() -> Vec<Command> {
     let groups = [
@@ -17,7 +29,7 @@ pub(super) fn all() -> Vec<Command> {
         diagnostics::queries,
         super::plugins::commands,
         messages::commands,
-        mqtt::commands,
+        of_protocols,
         super::migration::commands,
         nodes::membership,
         nodes::one_node,

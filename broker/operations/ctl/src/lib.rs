@@ -20,14 +20,14 @@ use warren_config::{self as config, Address, Config};
 use warren_machines::metadata::policy::{Definition, is_without_effect};
 
 mod checks;
-mod command;
-mod commands;
+pub mod command;
+pub mod commands;
 mod expressions;
 mod format;
 mod line;
 mod logins;
 mod migration;
-mod output;
+pub mod output;
 mod plan;
 mod plugins;
 mod report;

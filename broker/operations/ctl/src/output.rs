@@ -15,7 +15,7 @@ pub(super) type Output = fn(&Shown<'_>) -> Printed;
 type Printed = Result<String, Exit>;
 
 /// A node's rows, with the command that has asked for them.
-pub(super) struct Shown<'a> {
+pub struct Shown<'a> {
     pub(super) invocation: &'a Invocation,
     pub(super) plan: &'a Plan,
     pub(super) request: &'a Request,
@@ -49,7 +49,7 @@ pub(super) fn queues(shown: &Shown<'_>) -> Printed {
 }
 
 /// Prints the `items` of a page. With a banner, it also says where the next page begins.
-pub(super) fn page(shown: &Shown<'_>) -> Printed {
+pub fn page(shown: &Shown<'_>) -> Printed {
     let rows: Vec<Value> = items(&shown.first["items"]).cloned().collect();
     let next = shown.first["next"].as_str().filter(|_| shown.style.banner);
     let hint = next.map(|next| format!("There are more: --from={next:?}\n")).unwrap_or_default();

@@ -273,7 +273,7 @@ fn destructive_commands_send_the_fields_that_a_node_takes() {
         resume_queue q --skip-entry 1, delete_member q n, shrink n --errors-only, forget_cluster_node n, reset, \
         force_reset, delete_vhost v, delete_user u, clear_password u, clear_permissions u, clear_topic_permissions u x, \
         clear_user_limits u all, clear_policy p, clear_operator_policy p, clear_parameter c n, clear_global_parameter n, \
-        delete_shovel s --force, delete_mqtt_session 1, delete_retained_message t, close_connection p why, \
+        delete_shovel s --force, close_connection p why, \
         close_all_connections --global --limit 1 --per-connection-delay 1 why, close_all_user_connections u why, \
         migrate start http://u:p@h --amqp amqp://h, migrate switch --force --follow q, migrate abandon";
     for line in lines.split(", ") {

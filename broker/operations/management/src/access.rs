@@ -21,7 +21,7 @@ const QUESTIONS_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The access level that a route requires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Access {
+pub enum Access {
     /// No credentials are needed.
     Anybody,
     /// A user with any of the tags that the management API knows.
@@ -122,7 +122,7 @@ impl Api {
     }
 
     /// Fails unless the user may enter the virtual host, and has all these permissions there.
-    pub(super) async fn check_all(&self, user: &Caller, vhost: &str, all: &[Question<&str>]) -> Result<(), Response> {
+    pub async fn check_all(&self, user: &Caller, vhost: &str, all: &[Question<&str>]) -> Result<(), Response> {
         for question in [Question::Vhost(user.peer)].iter().chain(all) {
             self.check(user, vhost, *question).await.map_err(|denial| match denial {
                 Denial::Failed(reason) => backend_failed(&reason),
@@ -166,7 +166,7 @@ pub(super) fn may_list(user: &Caller, vhost: &str, catalog: &Catalog) -> bool {
 }
 
 /// The authenticated user, or 401.
-pub(super) fn user_of(call: &Call) -> Result<&Caller, Response> {
+pub fn user_of(call: &Call) -> Result<&Caller, Response> {
     let login = call.login.as_ref();
     login.map(|login| &login.user).ok_or_else(|| Response::not_authorised("Not management user"))
 }

@@ -210,9 +210,9 @@ pub(super) fn consumer(api: &Api, queue: &Queue, consumer: &Consumer, client: Op
     row["channel_details"] = match client {
         None => json!({}),
         Some(client) => json!({
-            // MQTT has no channels.
-            "name": if client.mqtt.is_some() { String::new() } else { channel_name(client, consumer.channel) },
-            "number": if client.mqtt.is_some() { 0 } else { consumer.channel },
+            // Its protocol has no channels.
+            "name": if client.device.is_some() { String::new() } else { channel_name(client, consumer.channel) },
+            "number": if client.device.is_some() { 0 } else { consumer.channel },
             "connection_name": client.name,
             "node": client.node,
             "peer_host": client.peer.ip(),

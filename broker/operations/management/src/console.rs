@@ -20,8 +20,7 @@ use super::body::{accepts_gzip, listed};
 use super::response::Response;
 
 pub(super) mod inspect;
-pub(super) mod messages;
-pub(super) mod mqtt;
+pub mod messages;
 pub(super) mod queues;
 pub(super) mod replay;
 pub(super) mod search;

@@ -9,7 +9,7 @@ use super::Api;
 use super::access::Access;
 use super::request::Call;
 use super::response::{Handled, Response};
-use super::routes::{ROUTES, Route};
+use super::routes::{self, Route};
 
 pub(super) async fn get(api: Rc<Api>, _: Call) -> Handled {
     Ok(Response::json(&description(&api.path_prefix)))
@@ -17,7 +17,7 @@ pub(super) async fn get(api: Rc<Api>, _: Call) -> Handled {
 
 fn description(prefix: &str) -> Value {
     let mut paths: Map<String, Value> = Map::new();
-    for route in ROUTES {
+    for route in routes::all() {
         let operations = paths.entry(route.path).or_insert_with(|| json!({}));
         operations[route.method.as_str().to_lowercase()] = operation(route);
     }
@@ -74,6 +74,6 @@ mod tests {
         assert!(description["paths"]["/queues"]["get"]["requestBody"].is_null());
         let paths = description["paths"].as_object().expect("an object");
         let count: usize = paths.values().filter_map(Value::as_object).map(Map::len).sum();
-        assert_eq!(count, ROUTES.len());
+        assert_eq!(count, routes::all().count());
     }
 }

@@ -28,7 +28,7 @@ use self::request::{Call, Fields};
 use self::response::Response;
 use self::sign_in::provider::Provider;
 
-mod access;
+pub mod access;
 mod accounts;
 mod actions;
 mod bindings;
@@ -38,7 +38,7 @@ mod cache;
 mod client;
 mod cluster;
 mod connections;
-mod console;
+pub mod console;
 mod definitions;
 mod description;
 mod exchanges;
@@ -50,25 +50,26 @@ mod messages;
 mod metrics;
 mod objects;
 mod origins;
-mod outage;
+pub mod outage;
 mod permits;
 mod policies;
+pub mod protocols;
 mod queues;
 mod replicas;
-mod request;
-mod response;
-mod routes;
+pub mod request;
+pub mod response;
+pub mod routes;
 mod server;
 mod sign_in;
 mod stream;
-mod verbs;
+pub mod verbs;
 mod vhosts;
 
 pub use server::start;
 
 /// The state shared by all handlers.
-pub(crate) struct Api {
-    admin: Admin,
+pub struct Api {
+    pub admin: Admin,
     path_prefix: String,
     rules: HttpRules,
     caches: Caches,

@@ -9,7 +9,7 @@
 //!
 //! A node reports only the queues that it leads or stands in for, and the connections that it serves; cluster totals are
 //! the sum over all nodes. Only `queue_info` also lists followers.
-//! A scrape queries no other node, and no queue but MQTT's stores.
+//! A scrape queries no other node, and no queue but the protocols' stores.
 
 use std::borrow::Borrow;
 use std::collections::BTreeSet;
@@ -24,16 +24,17 @@ use warren_cluster::GroupId;
 use warren_directory::statistics::{
     HTTP, Item, Items, LoginSource, Logins, Messages, QueueReport, SIZES, Spans, Statistics,
 };
+use warren_machines::base::Balance;
 use warren_machines::metadata::{Catalog, Exchange, Purpose, Queue};
-use warren_machines::queue::machine::Balance;
 use warren_model::RABBITMQ_VERSION;
-use warren_model::name::{VhostName, node_id};
+use warren_model::name::node_id;
 use warren_proto::record::Exit;
 
 use self::families::*;
 use self::text::{Number, Text, labels};
 use super::body::ChunkSink;
 use super::cache::UNCACHED_QUEUES_MAX;
+use super::protocols::VhostMetric;
 use super::response::{Handled, Response};
 use super::{Api, list};
 
@@ -253,6 +254,20 @@ impl Scrape<'_> {
         }
     }
 
+    /// Writes the metrics that protocols add. They belong to no family.
+    async fn of_protocols(&mut self) {
+        for protocol in super::protocols::all().iter().filter(|_| self.wanted.has(&[])) {
+            for VhostMetric { name, help, values, combine } in (protocol.metrics)(&self.node.admin).await {
+                self.text.metric(name, help);
+                if self.wanted.per_object {
+                    values.iter().for_each(|(vhost, value)| self.text.series(&labels(&[("vhost", vhost)]), *value));
+                } else {
+                    self.text.series("", values.iter().map(|(_, value)| *value).fold(0, combine));
+                }
+            }
+        }
+    }
+
     /// Writes `identity_info` and `build_info`. Every dashboard joins on them, so each must appear exactly once.
     fn identity(&mut self) {
         let admin = &self.node.admin;
@@ -316,10 +331,7 @@ impl Scrape<'_> {
             let labels = |strategy| labels(&[("queue_type", kind), ("dead_letter_strategy", strategy)]);
             dead_lettered.extend(STRATEGIES.into_iter().map(labels).zip(by_strategy));
         }
-        let of_vhost = |(vhost, store): (VhostName, _)| (labels(&[("vhost", &vhost)]), store);
-        let stores: Vec<_> = Box::pin(self.node.admin.own_stores()).await.into_iter().map(of_vhost).collect();
-        self.put_or_combine(STORES, &stores, u64::saturating_add).await;
-        self.put_or_combine(STORE_MEMORY, &stores, u64::max).await;
+        self.of_protocols().await;
         self.put(PROTOCOLS, &protocols).await;
         self.put(DELIVERED, &delivered).await;
         self.put(DEAD_LETTERED, &dead_lettered).await;

@@ -10,7 +10,7 @@ use super::Api;
 use super::response::{Handled, Response};
 
 /// Runs a handler. If it answers [`Response::unavailable`] while nodes are unreachable, the reason names them.
-pub(super) async fn run(api: Rc<Api>, handler: LocalBoxFuture<'static, Handled>) -> Handled {
+pub async fn run(api: Rc<Api>, handler: LocalBoxFuture<'static, Handled>) -> Handled {
     let reason = match with_one_timeout(handler).await {
         Err(Response { failure: Some(failure), .. }) if failure.is_retryable() => failure.text,
         other => return other,

@@ -21,7 +21,7 @@ const CONTAINERS_MAX: usize = 1_000;
 
 /// An HTTP request as handlers see it: path, query and body.
 #[derive(Clone)]
-pub(super) struct Call {
+pub struct Call {
     pub(super) peer: IpAddr,
     pub(super) headers: hyper::HeaderMap,
     /// The path parameters, keyed by their names in the route.
@@ -36,7 +36,7 @@ pub(super) struct Call {
 
 impl Call {
     /// The path parameter `key`, or empty if the route has no such parameter.
-    pub(super) fn name(&self, key: &str) -> &str {
+    pub fn name(&self, key: &str) -> &str {
         let found = self.names.iter().find(|(name, _)| *name == key);
         found.map_or("", |(_, value)| value)
     }
@@ -49,7 +49,7 @@ impl Call {
         }
     }
 
-    pub(super) fn query(&self, key: &str) -> Option<&str> {
+    pub fn query(&self, key: &str) -> Option<&str> {
         let found = self.query.iter().find(|(name, _)| name == key);
         found.map(|(_, value)| value.as_str())
     }

@@ -13,7 +13,7 @@ use super::permits::Permit;
 
 /// A response before it is encoded as HTTP.
 #[derive(Debug)]
-pub(super) struct Response {
+pub struct Response {
     pub(super) status: u16,
     pub(super) body: Bytes,
     /// Whether the response is streamed or compressed; `None` if `body` is the whole document as plain text.
@@ -26,7 +26,7 @@ pub(super) struct Response {
 }
 
 /// A handler's result. The error is a response too, so that `?` returns it to the client.
-pub(super) type Handled = Result<Response, Response>;
+pub type Handled = Result<Response, Response>;
 
 impl Response {
     /// 200 with a document, written without spaces: scripts compare the text.

@@ -5,11 +5,11 @@
 use std::rc::Rc;
 
 use futures_util::future::LocalBoxFuture;
-use hyper::Method;
+pub use hyper::Method;
 use warren_config::HttpRules;
 
 use super::access::Access;
-use super::console::{inspect, messages as browsing, mqtt, queues as queue_table, replay, search};
+use super::console::{inspect, messages as browsing, queues as queue_table, replay, search};
 use super::request::Call;
 use super::response::Handled;
 use super::sign_in::provider;
@@ -20,17 +20,17 @@ use super::{
 
 pub(super) type Handler = fn(Rc<Api>, Call) -> LocalBoxFuture<'static, Handled>;
 
-pub(super) struct Route {
-    pub(super) method: Method,
+pub struct Route {
+    pub method: Method,
     /// The route's path pattern, relative to `/api`. `{name}` matches any segment.
-    pub(super) path: &'static str,
-    pub(super) access: Access,
-    pub(super) summary: &'static str,
+    pub path: &'static str,
+    pub access: Access,
+    pub summary: &'static str,
     /// Whether the route accepts request bodies over 1 MiB.
-    pub(super) takes_large_bodies: bool,
+    pub takes_large_bodies: bool,
     /// Whether a request needs a permit, because its cost grows with the number of objects or messages.
-    pub(super) is_heavy: bool,
-    pub(super) handler: Handler,
+    pub is_heavy: bool,
+    pub handler: Handler,
 }
 
 impl Route {
@@ -64,16 +64,17 @@ impl Route {
 /// Builds the route table from lines `size METHOD path Access handler "summary";`. The size is `large` for
 /// large request bodies, `heavy` for expensive responses, and otherwise `small`. Arguments in parentheses
 /// are passed to the handler after the call.
+#[macro_export]
 macro_rules! routes {
     ($($size:ident $method:ident $path:literal $access:ident $module:ident::$handler:ident $(($($argument:expr),*))? $summary:literal;)*) => {
-        &[$(Route {
-            method: Method::$method,
+        &[$($crate::routes::Route {
+            method: $crate::routes::Method::$method,
             path: $path,
-            access: Access::$access,
+            access: $crate::access::Access::$access,
             summary: $summary,
             takes_large_bodies: routes!(@$size).0,
             is_heavy: routes!(@$size).1,
-            handler: |api, call| Box::pin(super::outage::run(api.clone(), Box::pin($module::$handler(api, call $($(, $argument)*)?)))),
+            handler: |api, call| Box::pin($crate::outage::run(api.clone(), Box::pin($module::$handler(api, call $($(, $argument)*)?)))),
         }),*]
     };
     (@small) => { (false, false) };
@@ -82,7 +83,7 @@ macro_rules! routes {
 }
 
 #[rustfmt::skip]
-pub(super) static ROUTES: &[Route] = routes! {
+static ROUTES: &[Route] = routes! {
     small GET "/overview" Management cluster::overview "Totals, rates and versions of the cluster";
     small GET "/nodes" Monitoring cluster::nodes "All nodes";
     small GET "/nodes/{node}" Monitoring cluster::node "One node";
@@ -250,12 +251,6 @@ pub(super) static ROUTES: &[Route] = routes! {
     small GET "/warren/replays" Management replay::list "Replays that are under way, or ended lately";
     small DELETE "/warren/replays/{replay}" Management replay::stop "Stop a replay";
 
-    heavy GET "/warren/mqtt/{vhost}/sessions" Vhost mqtt::list("list_mqtt_sessions") "One page of the MQTT sessions, with their subscriptions";
-    small DELETE "/warren/mqtt/{vhost}/sessions/{client_id}" Vhost mqtt::delete_session "End an MQTT session";
-    heavy GET "/warren/mqtt/{vhost}/retained" Vhost mqtt::list("list_retained_messages") "One page of the retained messages, without payloads";
-    heavy GET "/warren/mqtt/{vhost}/retained/{topic}" Vhost mqtt::retained "A topic's retained message";
-    small DELETE "/warren/mqtt/{vhost}/retained/{topic}" Vhost mqtt::delete_retained "Delete it";
-
     heavy GET "/shovels" PolicymakerOrMonitoring verbs::list("shovel_status", "name") "The status of shovels";
     heavy GET "/shovels/{vhost}" PolicymakerOrMonitoring verbs::list("shovel_status", "name") "The same in a virtual host";
     small GET "/shovels/vhost/{vhost}/{shovel}" PolicymakerOrMonitoring bridges::shovel "A shovel's definition, without passwords";
@@ -301,6 +296,11 @@ pub(super) static ROUTES: &[Route] = routes! {
     small GET "/warren/openapi.json" Anybody description::get "This description, as OpenAPI";
 };
 
+/// All routes, with those of the protocols.
+pub(super) fn all() -> impl Iterator<Item = &'static Route> {
+    ROUTES.iter().chain(super::protocols::all().iter().flat_map(|protocol| protocol.routes))
+}
+
 /// The maximum number of segments in a path. No route needs more, even if a proxy has decoded a `%2F` in place of each
 /// path parameter. The limit bounds the recursion of [`find`], which runs before authentication.
 const SEGMENTS_MAX: usize = 16;
@@ -341,7 +341,7 @@ pub(super) fn find(method: &Method, segments: &[String]) -> Found {
     if segments.len() > SEGMENTS_MAX {
         return Found::Nothing;
     }
-    let fitting = ROUTES.iter().filter_map(|route| Some((route, fit(route.path, segments)?)));
+    let fitting = all().filter_map(|route| Some((route, fit(route.path, segments)?)));
     let mut fitting: Vec<_> = fitting.collect();
     let best = fitting.iter().map(|(_, (literal, _))| literal.clone()).max();
     fitting.retain(|(_, (literal, _))| Some(literal) == best.as_ref());

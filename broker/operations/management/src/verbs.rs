@@ -16,7 +16,7 @@ use super::{Api, list};
 
 impl Call {
     /// A request with the names in the path, and with the authenticated user as its `caller`.
-    pub(super) fn request(&self, verb: &str) -> Request {
+    pub fn request(&self, verb: &str) -> Request {
         let caller = self.login.as_ref().map(|login| login.user.clone());
         let mut request = Request { front: Front::Http, caller, ..Request::new(verb) };
         for (key, name) in &self.names {
@@ -51,7 +51,7 @@ fn letters(key: &str) -> impl Iterator<Item = u8> {
 
 impl Api {
     /// Fails with 404 if the path names a virtual host, a user or a queue that does not exist.
-    pub(super) fn check_path(&self, call: &Call) -> Result<(), Response> {
+    pub fn check_path(&self, call: &Call) -> Result<(), Response> {
         let catalog = self.admin.catalog();
         let exists = |(key, name): &(&str, String)| match *key {
             "vhost" => catalog.vhost(name).is_some(),
@@ -102,12 +102,12 @@ pub(super) async fn all(api: Rc<Api>, call: Call, verb: &str) -> Handled {
 }
 
 /// Responds with the verb's first row, or 404.
-pub(super) async fn one(api: Rc<Api>, call: Call, verb: &str) -> Handled {
+pub async fn one(api: Rc<Api>, call: Call, verb: &str) -> Handled {
     api.rows(&call, call.request(verb)).await?.first().map(Response::json).ok_or_else(Response::not_found)
 }
 
 /// Performs the verb, and responds with 204.
-pub(super) async fn run(api: Rc<Api>, call: Call, verb: &str, body: &str) -> Handled {
+pub async fn run(api: Rc<Api>, call: Call, verb: &str, body: &str) -> Handled {
     api.check_path(&call)?;
     api.change(&call, call.request_with(verb, body)?).await
 }

@@ -17,7 +17,7 @@ use warren_codec::amqp091::frame::{Frame, Kind};
 use warren_codec::amqp091::method::peek_id;
 use warren_codec::amqp091::{Fault, Header, Method, ReplyCode, ShortStr, put_method};
 use warren_directory::statistics::ClientGauges;
-use warren_machines::queue::client::ChannelId;
+use warren_machines::client::ChannelId;
 use warren_model::name::QueueName;
 use warren_model::output::Sink as _;
 use warren_proto::record::Outcome as Settlement;

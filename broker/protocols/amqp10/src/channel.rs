@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use bytes::{Bytes, BytesMut};
 use warren_directory::statistics::ClientGauges;
-use warren_machines::queue::client::ChannelId;
+use warren_machines::client::ChannelId;
 use warren_model::output::Sink as _;
 use warren_proto::record::Outcome;
 use warren_session::session::describe::{ChannelInfo, LinkInfo, SessionInfo};

@@ -7,8 +7,8 @@ use std::hash::{DefaultHasher, Hasher as _};
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
+use warren_machines::client::ChannelId;
 use warren_machines::metadata::{Binding, Destination, Kind, Placement, Resource, check_exchange_name};
-use warren_machines::queue::client::ChannelId;
 use warren_model::amqp10::sections::{APPLICATION_PROPERTIES, PROPERTIES, Property, Sections, VALUE};
 use warren_model::amqp10::{Value, Writer, address, convert};
 use warren_model::name::percent_decode;

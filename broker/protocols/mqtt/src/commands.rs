@@ -2,13 +2,21 @@
 
 use clap::value_parser;
 use warren_admin_api::listed::{self, names};
+use warren_ctl::command::{Command, command};
+use warren_ctl::output;
 
-use crate::command::{Command, command};
-use crate::output;
+/// Beside [`listed::CONNECTIONS`].
+const MQTT_CONNECTIONS: &str = "client_id conn_name connection_state clean_sess session_expiry_interval will_msg \
+    exchange prefetch messages_unconfirmed messages_unacknowledged user_property ssl_login_name";
+
+const MQTT_SESSIONS: &str = "client_id connected node connection disconnected_at expiry_s expires_at has_will \
+    queue subscription_count subscriptions";
+
+const RETAINED_MESSAGES: &str = "topic routing_key bytes expires_at";
 
 pub(super) fn commands() -> Vec<Command> {
     let connections = |name, about| {
-        let all = || [listed::MQTT_CONNECTIONS, listed::CONNECTIONS].into_iter().flat_map(names).collect();
+        let all = || [MQTT_CONNECTIONS, listed::CONNECTIONS].into_iter().flat_map(names).collect();
         command(name, about).columns("client_id conn_name", all).global()
     };
     vec![
@@ -18,14 +26,14 @@ pub(super) fn commands() -> Vec<Command> {
             .banner("Listing Web MQTT connections ..."),
         paged(
             command("list_mqtt_sessions", "MQTT sessions [default columns: client_id connected subscriptions]")
-                .columns("client_id connected subscriptions", || names(listed::MQTT_SESSIONS))
+                .columns("client_id connected subscriptions", || names(MQTT_SESSIONS))
                 .arg("--prefix=PREFIX", "Only client ids that begin with this"),
         ),
         command("delete_mqtt_session <CLIENT_ID>", "Ends an MQTT session, with its connection and its messages")
             .banner("Ending the session of \"{client_id}\" in vhost \"{vhost}\" ..."),
         paged(
             command("list_retained_messages", "MQTT's retained messages [default columns: topic bytes]")
-                .columns("topic bytes", || names(listed::RETAINED_MESSAGES))
+                .columns("topic bytes", || names(RETAINED_MESSAGES))
                 .arg("--prefix=PREFIX", "Only topics that begin with this"),
         ),
         command("get_retained_message <TOPIC>", "Shows a topic's retained message")

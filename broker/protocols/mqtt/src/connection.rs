@@ -3,16 +3,18 @@
 //! CONNECT, SUBSCRIBE and UNSUBSCRIBE are [jobs](job), which wait for the cluster. Acknowledgements and pings overtake a
 //! job, and all other packets stay in the input until it is done.
 
+use std::sync::Arc;
+
 use bytes::BytesMut;
 use warren_directory::metadata::LAG_POLL_MS;
 use warren_directory::statistics::ClientGauges;
-use warren_machines::mqtt_settings::Settings;
-use warren_machines::queue::client::ChannelId;
+use warren_machines::client::ChannelId;
 use warren_model::name::{ClientId, RoutingKey};
-use warren_session::session::describe::{Details, MqttInfo};
+use warren_session::session::describe::{Details, DeviceInfo};
 use warren_session::session::life::SHUTDOWN;
 use warren_session::session::{Buffered, End, Event, Name, Parcel, Protocol, Reason, Refusal, Session};
 
+use self::call::Page;
 use self::deliver::Deliveries;
 use self::held::Held;
 use self::job::{Awaits, Job};
@@ -21,7 +23,10 @@ use self::retained::Retained;
 use self::subscribe::Subscriptions;
 use crate::NAMES;
 use crate::codec::{Code, Fault, Packet, Properties, Version, kind, peek_len, peek_version};
+use crate::settings::Settings;
+use crate::wire::{Status, answer::Kind as Answer};
 
+mod call;
 mod connect;
 mod deliver;
 mod held;
@@ -42,6 +47,7 @@ const PENDING: u8 = 3;
 /// The protocol state of one client connection.
 pub struct Connection {
     session: Session,
+    settings: Arc<Settings>,
     state: State,
     client: Client,
     /// The session's only channel, which has confirms.
@@ -59,6 +65,7 @@ pub struct Connection {
     subscriptions: Subscriptions,
     deliveries: Deliveries,
     retained: Retained,
+    page: Option<Box<Page>>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -87,9 +94,9 @@ struct Client {
     is_too_far: bool,
     /// Whether its session can outlive a connection, or has done so. Then it has a queue, and the store has its packet ids.
     is_persistent: bool,
-    /// See [`warren_proto::mqtt::Connected::epoch`].
+    /// See [`crate::wire::Connected::epoch`].
     epoch: u64,
-    /// See [`warren_proto::mqtt::Bindings`].
+    /// See [`crate::wire::Bindings`].
     has_lowered_qos: bool,
     generation: u32,
     /// The most deliveries that it may have unacknowledged.
@@ -191,19 +198,22 @@ impl Protocol for Connection {
 
     fn details(&self) -> Details {
         let Client { id, clean_start, keep_alive_s, expiry_s, will, window, .. } = &self.client;
-        let mqtt = MqttInfo {
-            client_id: id.into(),
-            clean_start: *clean_start,
+        let columns = [
+            ("client_id", String::from(id).into()),
+            ("clean_sess", (*clean_start).into()),
+            ("session_expiry_interval", (*expiry_s).into()),
+            ("will_msg", will.is_some().into()),
+            ("exchange", self.settings.exchange.clone().into()),
+            ("prefetch", (*window).into()),
+            ("messages_unconfirmed", (self.held.len() + self.publishes.unconfirmed()).into()),
+            ("messages_unacknowledged", self.deliveries.unacknowledged().into()),
+        ];
+        let device = DeviceInfo {
             keep_alive_s: *keep_alive_s,
-            session_expiry_s: *expiry_s,
-            has_will: will.is_some(),
-            exchange: self.settings().exchange.clone(),
-            prefetch: *window,
-            unconfirmed: (self.held.len() + self.publishes.unconfirmed()) as u64,
-            unacknowledged: self.deliveries.unacknowledged() as u64,
-            subscriptions: self.subscriptions.describe(self.settings().topics),
+            columns: columns.into_iter().map(|(name, value)| (name.to_owned(), value)).collect(),
+            subscriptions: self.subscriptions.describe(self.settings.topics),
         };
-        Details { mqtt: Some(Box::new(mqtt)), ..Details::default() }
+        Details { device: Some(Box::new(device)), ..Details::default() }
     }
 
     fn gauges(&self, _: u16) -> ClientGauges {
@@ -214,7 +224,9 @@ impl Protocol for Connection {
 impl Connection {
     /// A connection that was just accepted.
     pub fn new(session: Session) -> Self {
+        let settings = session.limits().protocol.clone().and_then(|settings| settings.downcast().ok());
         Self {
+            settings: settings.expect("the limits of an MQTT port have its settings"),
             session,
             state: State::New,
             client: Client::default(),
@@ -229,11 +241,12 @@ impl Connection {
             subscriptions: Subscriptions::default(),
             deliveries: Deliveries::default(),
             retained: Retained::default(),
+            page: None,
         }
     }
 
     fn settings(&self) -> &Settings {
-        &self.session.limits().mqtt
+        &self.settings
     }
 
     /// Takes the next packet from the input, if it is complete and may be handled now.
@@ -319,7 +332,7 @@ impl Connection {
             }
             (Event::Answered(_, result), _) => self.on_answered(result.map(drop))?,
             (Event::Decided, _) => self.on_arrived(Awaits::Decision)?,
-            (Event::Replied(_, number, result), _) => match (number, (*result).map_err(fault)?) {
+            (Event::Replied(_, number, result), _) => match (number, self.read_reply((*result).map_err(fault)?)?) {
                 (LOOKUP, (answer, payloads)) => {
                     self.on_found(answer, payloads);
                     self.on_arrived(Awaits::Page)?;
@@ -331,8 +344,12 @@ impl Connection {
             (Event::ConfirmsDue(_), _) => self.on_confirms()?,
             (Event::Deliver(_, Parcel::Delivery(delivery)), _) => self.on_delivery(delivery),
             (Event::Round(round, picks), _) => self.on_round(&round, &picks)?,
+            (Event::Copies(copies), _) => copies.iter().for_each(|copy| self.page.get_or_insert_default().add(copy)),
+            (Event::Told(notice), _) if Answer::from_bytes(&notice) == Some(Status::Ousted.into()) => {
+                return Err(taken_over());
+            }
             // A queue ends a consumer by itself only for that of a later owner.
-            (Event::Ousted | Event::ConsumerEnded(.., Some(_)), _) => return Err(taken_over()),
+            (Event::ConsumerEnded(.., Some(_)), _) => return Err(taken_over()),
             (Event::ConsumerEnded(..), _) => {
                 return Err(Fault::new(Code::ADMINISTRATIVE_ACTION, "a queue of the session was deleted"));
             }

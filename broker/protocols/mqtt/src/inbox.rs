@@ -18,21 +18,31 @@ use rustc_hash::FxHashMap;
 use warren_directory::directory::{Directory, Inbound, Round, SessionEvent};
 use warren_directory::mailbox::MailboxRef;
 use warren_directory::metadata::MetadataClient;
+use warren_machines::base::{Effect, MessageMachine as _};
 use warren_machines::metadata::Queue;
-use warren_machines::queue::machine::Effect;
-use warren_machines::queue::machine::store::answer;
-use warren_model::exchange::TURN_STEPS_MAX;
-use warren_model::mqtt::patterns;
+use warren_model::exchange::{TURN_STEPS_MAX, patterns};
 use warren_model::name::RoutingKey;
-use warren_proto::mqtt::{Status, Subscription};
 use warren_proto::record::{SessionId, Stored};
+use warren_replicas::queue::MachineKind;
+use warren_replicas::queue::transient::FanOut;
 
 use self::bindings::Bindings;
 use self::filters::Filters;
-use super::entries::payload_at;
+use self::machine::InboxMachine;
+use crate::names::INBOX;
+use crate::wire::request::Kind as Request;
+use crate::wire::{Status, Subscription, answer};
 
 mod bindings;
 mod filters;
+mod machine;
+
+pub(crate) const KIND: MachineKind = MachineKind {
+    name: INBOX,
+    machine: |config| Box::new(InboxMachine::new(config)),
+    driver: || Box::new(()),
+    fan_out: Some(|queue, directory, metadata| Box::new(Inbox::new(queue, directory, metadata))),
+};
 
 /// One round can be filled while the connections take the other.
 const ROUNDS_MAX: usize = 2;
@@ -44,7 +54,7 @@ const ROUND_BYTES_MAX: usize = 16 << 20;
 /// only matches the words before the `*`. The session's connection does the rest, in its own turns.
 const BRANCHING_MAX: usize = 32;
 
-pub(super) struct Inbox {
+struct Inbox {
     queue: Arc<Queue>,
     directory: Arc<Directory>,
     bindings: Bindings,
@@ -112,7 +122,7 @@ impl Subscriber {
 }
 
 impl Inbox {
-    pub(super) fn new(queue: Arc<Queue>, directory: Arc<Directory>, metadata: MetadataClient) -> Self {
+    fn new(queue: Arc<Queue>, directory: Arc<Directory>, metadata: MetadataClient) -> Self {
         Self {
             filters: Filters::new(queue.group, metadata.clone()),
             bindings: Bindings::new(Arc::clone(&queue), metadata),
@@ -129,29 +139,8 @@ impl Inbox {
         }
     }
 
-    /// Whether publishes have to wait. [`Inbound::PeerLinkWritable`] for this node follows when that may have changed.
-    pub(super) fn is_busy(&self) -> bool {
-        !self.unmatched.is_empty() || self.awaits_connections()
-    }
-
     fn awaits_connections(&self) -> bool {
         self.rounds.load(Ordering::Acquire) >= ROUNDS_MAX
-    }
-
-    /// Performs an effect of this entry. Returns what is left of it for the outbox.
-    pub(super) fn perform(&mut self, effect: Effect, entry: &Bytes, now_ms: u64) -> Option<Effect> {
-        match effect {
-            Effect::FanOut(at) => {
-                self.unmatched.push_back(payload_at(entry, at));
-                None
-            }
-            Effect::Subscription { session, seq, subscription } => self.subscribe(session, seq, &subscription, now_ms),
-            Effect::SessionEnded { session } => {
-                self.session_ended(session, now_ms);
-                Some(effect)
-            }
-            _ => Some(effect),
-        }
     }
 
     /// Adds a publish payload to the next round, if any session subscribes to it.
@@ -178,19 +167,6 @@ impl Inbox {
             // A slice would keep its whole batch in memory for as long as it waits for a slow client.
             self.messages.push(Bytes::copy_from_slice(payload));
             self.bytes += copies * payload.len();
-        }
-    }
-
-    /// Matches messages until this turn has cost enough. A subscriber chooses its filters, and so what a message costs.
-    pub(super) fn work(&mut self) {
-        while self.steps < TURN_STEPS_MAX as usize
-            && !self.awaits_connections()
-            && let Some(payload) = self.unmatched.pop_front()
-        {
-            self.fan_out(&payload);
-            if self.bytes >= ROUND_BYTES_MAX {
-                self.send_round();
-            }
         }
     }
 
@@ -261,9 +237,45 @@ impl Inbox {
             self.subscriptions.remove(key);
         }
     }
+}
 
-    /// Sends the next round, and changes filters and bindings. Returns the answers to what is in force.
-    pub(super) fn flush(&mut self, now_ms: u64) -> Vec<Effect> {
+impl FanOut for Inbox {
+    fn is_busy(&self) -> bool {
+        !self.unmatched.is_empty() || self.awaits_connections()
+    }
+
+    fn perform(&mut self, effect: Effect, entry: &Bytes, now_ms: u64) -> Option<Effect> {
+        match effect {
+            Effect::FanOut(at) => {
+                self.unmatched.push_back(entry.slice(at.range()));
+                None
+            }
+            Effect::Called { session, seq, request } => match Request::from_bytes(&request)? {
+                Request::Subscription(subscription) => self.subscribe(session, seq, &subscription, now_ms),
+                _ => None,
+            },
+            Effect::SessionEnded { session } => {
+                self.session_ended(session, now_ms);
+                Some(effect)
+            }
+            _ => Some(effect),
+        }
+    }
+
+    /// A subscriber chooses its filters, and so what it costs to match a message.
+    fn work(&mut self) {
+        while self.steps < TURN_STEPS_MAX as usize
+            && !self.awaits_connections()
+            && let Some(payload) = self.unmatched.pop_front()
+        {
+            self.fan_out(&payload);
+            if self.bytes >= ROUND_BYTES_MAX {
+                self.send_round();
+            }
+        }
+    }
+
+    fn flush(&mut self, now_ms: u64) -> Vec<Effect> {
         self.send_round();
         self.steps = 0;
         let mut answers = self.filters.update(now_ms);
@@ -271,8 +283,7 @@ impl Inbox {
         answers
     }
 
-    /// When [`Inbox::work`] and [`Inbox::flush`] have to be called even if nothing happens.
-    pub(super) fn next_check_ms(&self) -> Option<u64> {
+    fn next_check_ms(&self) -> Option<u64> {
         let work_ms = (!self.unmatched.is_empty() && !self.awaits_connections()).then_some(0);
         [work_ms, self.bindings.next_check_ms(), self.filters.next_check_ms()].into_iter().flatten().min()
     }

@@ -1,4 +1,4 @@
-//! MQTT 3.1, 3.1.1 and 5, as a translation between bytes and a session.
+//! MQTT 3.1, 3.1.1 and 5.
 //!
 //! ```text
 //!                  ┌── CONNECT, wills, retained messages, QoS 2 ──▶ the virtual host's store
@@ -6,15 +6,44 @@
 //!                                                         └──▶ a queue for each persistent session and each share
 //! ```
 //!
-//! The store is `core/src/queue/machine/store.rs`, and the inbox `runtime/src/queue/transient/inbox.rs`. Nothing here uses
-//! an actor, a socket or a clock.
+//! [`Connection`] translates between bytes and a session, and [`store`] and `inbox` are its state machines. None of them uses
+//! an actor, a socket or a clock. `options`, `commands`, `verbs`, `routes` and `metrics` serve operators.
 
-use warren_session::session::{Name, Offer};
+use std::sync::{Arc, LazyLock};
+
+use warren_config::Config;
+use warren_machines::auth::Mechanism;
+use warren_management::protocols::Extension;
+use warren_protocol::{Descriptor, Ports};
+use warren_replicas::queue::MachineKind;
+use warren_session::session::{Limits, Name, Offer};
 
 pub use self::connection::Connection;
 
 pub mod codec;
+mod commands;
 mod connection;
+mod inbox;
+mod metrics;
+pub mod names;
+mod options;
+mod routes;
+pub mod settings;
+pub mod store;
+mod verbs;
+pub mod wire;
+
+/// All that MQTT adds to Warren.
+pub const DESCRIPTOR: Descriptor = Descriptor {
+    offer: OFFER,
+    ports: Some(Ports { section: (options::SECTION, || Box::<options::Mqtt>::default()), names: &NAMES, limits }),
+    machines: MACHINES,
+    commands: commands::commands,
+    verbs: verbs::VERBS,
+    http: Some(Extension { routes: routes::ROUTES, metrics: |admin| Box::pin(metrics::of_stores(admin)) }),
+};
+
+pub const MACHINES: &[MachineKind] = &[store::KIND, inbox::KIND];
 
 /// The protocol's names by version, the oldest first.
 pub const NAMES: [Name; 3] = [
@@ -25,3 +54,13 @@ pub const NAMES: [Name; 3] = [
 
 /// How a listener serves this protocol.
 pub const OFFER: Offer = Offer { name: &NAMES[1], prefixes: &[], start: |session| Box::new(Connection::new(session)) };
+
+fn limits(config: &Config, limits: &mut Limits) -> usize {
+    let own: &options::Mqtt = config.protocols.get();
+    LazyLock::force(&metrics::METRICS);
+    limits.protocol = Some(Arc::new(own.settings(&config.limits)));
+    limits.handshake_timeout_ms = own.login_timeout_ms;
+    limits.mechanisms = Mechanism::ALL.to_vec();
+    limits.anonymous = config.users.anonymous().filter(|_| own.allow_anonymous);
+    own.connections_max
+}

@@ -1,15 +1,23 @@
 //! The options for MQTT clients.
 
+use std::collections::BTreeSet;
+
+use warren_config::listeners::{self, Listener, Serves};
+use warren_config::options::parsers::*;
+use warren_config::options::{Opt, fields, prefixed, sections};
+use warren_config::protocols::{Section, section_options};
+use warren_config::rabbitmq::Spelling::{Count, Limit, Path, Same, Switch, Words};
+use warren_config::rabbitmq::{Entry, Translation};
+use warren_config::{Address, Config, Conflict, Error, Limits, SAN_TYPES, require, tls};
 use warren_machines::auth::{CertLogin, CertName, SanType};
-use warren_machines::mqtt_settings::Settings;
 use warren_model::mqtt::topic::Mapping;
 use warren_proto::tls::Settings as TlsSettings;
 
-use crate::options::parsers::*;
-use crate::options::{Opt, fields, prefixed, sections};
-use crate::rabbitmq::Spelling::{Count, Limit, Path, Same, Switch, Words};
-use crate::sections::SAN_TYPES;
-use crate::{Address, Limits, tls};
+use super::settings::Settings;
+
+mod rabbitmq;
+
+pub(crate) const SECTION: &str = "mqtt";
 
 const CLIENT_IDS: &[(&str, Option<CertLogin>)] = &[
     ("none", None),
@@ -57,7 +65,7 @@ sections! {
         allow_origins: Vec<String> => texts("ORIGIN,..."),
         /// They come through a proxy that announces their addresses with the PROXY protocol
         proxy_protocol: bool => switch().rabbitmq("web_mqtt.proxy_protocol", Switch),
-        /// See [`crate::Tls::for_https`].
+        /// See [`warren_config::Tls::for_https`].
         tls: TlsSettings => tls::options("tls_", &["server_name"]),
     }
 }
@@ -98,15 +106,57 @@ fn protocol() -> Vec<Opt<Settings>> {
 
 impl Mqtt {
     /// What the protocol needs to know. Each account of a store gets a quarter of `limits.client_memory_max`.
-    pub fn settings(&self, limits: &Limits) -> Settings {
+    pub(crate) fn settings(&self, limits: &Limits) -> Settings {
         let (san_type, san_index) = (self.cert_client_id_san_type, self.cert_client_id_san_index);
         let cert_client_id = self.cert_client_id_from.map(|from| CertName { from, san_type, san_index });
         Settings { cert_client_id, store_memory_max: limits.client_bytes_max() as u64 / 4, ..self.protocol.clone() }
     }
+}
 
-    /// Whether any of its ports is open.
-    pub fn listens(&self) -> bool {
-        let Self { listen, tls_listen, websocket, .. } = self;
-        [listen, tls_listen, &websocket.listen, &websocket.tls_listen].iter().any(|addresses| !addresses.is_empty())
+impl Section for Mqtt {
+    fn all_options(&self) -> Vec<Opt> {
+        section_options(SECTION, Self::options())
+    }
+
+    fn listeners(&self, config: &Config) -> Vec<Listener> {
+        let serves = Serves::Protocol(SECTION);
+        let web = &self.websocket;
+        let web_names = &["http/web-mqtt", "web-mqtt", "web_mqtt", "webmqtt"];
+        let web_tls_names = &["https/web-mqtt", "web-mqtt/ssl", "web-mqtt/tls", "web_mqtt/ssl", "web_mqtt/tls"];
+        let on_web = |mut listener: Listener| {
+            let (path, origins) = (web.path.clone(), web.allow_origins.clone());
+            listener.websocket = Some(listeners::WebSocket { path, origins, subprotocols: &["mqtt", "mqttv3.1"] });
+            listener
+        };
+        vec![
+            Listener::new(serves, &["mqtt"], "MQTT", &self.listen).proxy(self.proxy_protocol),
+            Listener::new(serves, &["mqtt/ssl", "mqtts", "mqtt/tls"], "MQTT over TLS", &self.tls_listen)
+                .proxy(self.proxy_protocol)
+                .tls("tls.", config.tls.settings.clone()),
+            on_web(Listener::new(serves, web_names, "MQTT over WebSockets", &web.listen).proxy(web.proxy_protocol)),
+            on_web(
+                Listener::new(serves, web_tls_names, "MQTT over WebSockets with TLS", &web.tls_listen)
+                    .proxy(web.proxy_protocol)
+                    .tls("mqtt.websocket_tls_", config.tls.for_https(&web.tls)),
+            ),
+        ]
+    }
+
+    fn check(&self, config: &Config) -> Result<(), Conflict> {
+        let has_certificate = self.tls_listen.is_empty() || config.tls.settings.cert_file.is_some();
+        require(has_certificate, "tls.cert_file", "must be given with mqtt.tls_listen")
+    }
+
+    fn rabbitmq_keys(&self) -> &'static str {
+        "{mqtt,web_mqtt}"
+    }
+
+    fn translate(
+        &self,
+        plugins: &BTreeSet<String>,
+        entries: &mut Vec<Entry>,
+        out: &mut Translation,
+    ) -> Result<(), Error> {
+        rabbitmq::translate(plugins, entries, out)
     }
 }

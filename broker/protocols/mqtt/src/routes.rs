@@ -4,39 +4,51 @@ use std::rc::Rc;
 
 use warren_machines::auth::Question;
 use warren_machines::metadata::Access;
-use warren_model::mqtt::{Qos, client_id, session_queue};
+use warren_management::access::user_of;
+use warren_management::console::messages::{COUNT, ask, number};
+use warren_management::request::Call;
+use warren_management::response::{Handled, Response};
+use warren_management::routes::Route;
+use warren_management::{Api, routes, verbs};
+use warren_model::mqtt::Qos;
 
-use super::messages::{COUNT, ask, number};
-use crate::access::user_of;
-use crate::request::Call;
-use crate::response::{Handled, Response};
-use crate::{Api, verbs};
+use crate::names::{client_id, session_queue};
+use crate::verbs::{routing_key, settings};
+
+#[rustfmt::skip]
+pub(crate) const ROUTES: &[Route] = routes! {
+    heavy GET "/warren/mqtt/{vhost}/sessions" Vhost self::list("list_mqtt_sessions") "One page of the MQTT sessions, with their subscriptions";
+    small DELETE "/warren/mqtt/{vhost}/sessions/{client_id}" Vhost self::delete_session "End an MQTT session";
+    heavy GET "/warren/mqtt/{vhost}/retained" Vhost self::list("list_retained_messages") "One page of the retained messages, without payloads";
+    heavy GET "/warren/mqtt/{vhost}/retained/{topic}" Vhost self::retained "A topic's retained message";
+    small DELETE "/warren/mqtt/{vhost}/retained/{topic}" Vhost self::delete_retained "Delete it";
+};
 
 /// One page of a listing, which the query's `prefix`, `from` and `count` select.
-pub(crate) async fn list(api: Rc<Api>, call: Call, verb: &str) -> Handled {
+async fn list(api: Rc<Api>, call: Call, verb: &str) -> Handled {
     api.check_path(&call)?;
     let request = call.request(verb).with("prefix", call.query("prefix")).with("from", call.query("from"));
     ask(&api, request.with("count", number(&call, "count")?.unwrap_or(COUNT))).await
 }
 
-pub(crate) async fn delete_session(api: Rc<Api>, call: Call) -> Handled {
+async fn delete_session(api: Rc<Api>, call: Call) -> Handled {
     let queue = session_queue(&client_id(call.name("client_id")), Qos::AtLeastOnce);
     api.check_all(user_of(&call)?, call.name("vhost"), &[Question::Queue(Access::Configure, &queue)]).await?;
     verbs::run(api, call, "delete_mqtt_session", "").await
 }
 
-pub(crate) async fn retained(api: Rc<Api>, call: Call) -> Handled {
+async fn retained(api: Rc<Api>, call: Call) -> Handled {
     check_topic(&api, &call, Access::Read).await?;
     verbs::one(api, call, "get_retained_message").await
 }
 
-pub(crate) async fn delete_retained(api: Rc<Api>, call: Call) -> Handled {
+async fn delete_retained(api: Rc<Api>, call: Call) -> Handled {
     check_topic(&api, &call, Access::Write).await?;
     verbs::run(api, call, "delete_retained_message", "").await
 }
 
 async fn check_topic(api: &Api, call: &Call, access: Access) -> Result<(), Response> {
-    let (exchange, key) = (api.admin.mqtt_settings().exchange.as_str(), api.admin.routing_key(call.name("topic"))?);
+    let (exchange, key) = (settings(&api.admin).exchange.as_str(), routing_key(&api.admin, call.name("topic"))?);
     let questions = [Question::Exchange(access, exchange), Question::Topic(access, exchange, &key)];
     api.check_all(user_of(call)?, call.name("vhost"), &questions).await
 }

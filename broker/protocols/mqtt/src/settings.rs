@@ -1,6 +1,6 @@
 //! What the configuration says about MQTT clients.
 
-use crate::auth::CertName;
+use warren_machines::auth::CertName;
 use warren_model::mqtt::topic::Mapping;
 
 /// A node's settings for MQTT clients.
@@ -36,7 +36,7 @@ pub struct Settings {
     pub retained_max: u64,
     /// The largest total size of a virtual host's retained messages and wills.
     pub retained_bytes_max: u64,
-    /// The limit in bytes for each of a virtual host's [`Accounts`](crate::queue::machine::store::Accounts).
+    /// The limit in bytes for each of a virtual host's accounts.
     pub store_memory_max: u64,
 }
 

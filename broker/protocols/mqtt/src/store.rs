@@ -1,13 +1,13 @@
-//! The MQTT store: the sessions and the retained messages of a virtual host, as a part of a hidden queue's machine.
+//! The store: the state machine with the sessions and the retained messages of a virtual host.
 //!
 //! ```text
-//!   publish ──▶ ready, by its routing key: a retained message ──▶ copies for new subscriptions
-//!   Connect ──▶ ready, by its client id: a will ── the owner has ended, the delay is over ──┐
+//!   publish ──▶ kept, by its routing key: a retained message ──▶ copies for new subscriptions
+//!   Connect ──▶ kept, by its client id: a will ── the owner has ended, the delay is over ───┐
 //!   Forward ──▶ (its packet id is kept until Release) ─────────────────────────────────────┴─▶ dead letter
 //! ```
 //!
-//! The queue has no consumers. Expiry, compaction, repair and backups treat its messages as those of any queue. A dead
-//! letter reaches each of its targets once, which is what a will and QoS 2 need.
+//! Compaction, repair and backups treat its messages as those of any queue. A dead letter reaches each of its targets once,
+//! which is what a will and QoS 2 need.
 //!
 //! Invariants:
 //! - A client id has at most one owner, which is a session of the queue. Only the owner changes the client's session.
@@ -19,26 +19,40 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Bound, RangeInclusive};
 
 use serde::{Deserialize, Serialize};
+use warren_machines::base::{COPIES, Effect, LogRef, MessageMachine as _};
+use warren_model::exchange::patterns;
 use warren_model::mqtt::message::is_retained;
-use warren_model::mqtt::{RECEIVE_MAX, SMALL_WILL_BYTES, patterns};
 use warren_model::name::{ClientId, RoutingKey};
-use warren_proto::mqtt::{self, Hold, SavedSession, Status, answer::Kind as Answer, request::Kind as Request};
-use warren_proto::queue::{self, reply::Kind as ReplyKind};
-use warren_proto::record::{Exit, SessionId, Stored};
+use warren_proto::queue;
+use warren_proto::record::{SessionId, Stored};
+use warren_replicas::queue::MachineKind;
 
 pub use self::accounts::Accounts;
+use self::driver::Upkeep;
+pub use self::machine::StoreMachine;
+use self::messages::Messages;
 use self::orphans::Announced;
+pub use self::page::{StorePage, StoreQuery};
 use self::rewrite::Sweep;
-use super::attribute_index::Attributes;
-use super::ready::Message;
-use super::{DeadLetter, Effect, Leaving, LogRef, QueueMachine, Reason};
+use crate::names::{RECEIVE_MAX, SMALL_WILL_BYTES, STORE};
+use crate::wire::{self as mqtt, Hold, SavedSession, Status, answer, answer::Kind as Answer, request::Kind as Request};
 
 mod accounts;
+mod driver;
+mod machine;
+mod messages;
 mod orphans;
+mod page;
 mod rewrite;
+#[cfg(test)]
+mod tests;
 
-/// The consumer number in the deliveries that answer a lookup. No session counts so far.
-pub const LOOKUP: u32 = u32::MAX;
+pub(crate) const KIND: MachineKind = MachineKind {
+    name: STORE,
+    machine: |config| Box::new(StoreMachine::new(config)),
+    driver: || Box::<Upkeep>::default(),
+    fan_out: None,
+};
 
 /// A page of a lookup ends at this size, or when it has visited this many routing keys.
 const PAGE_BYTES: usize = 256 << 10;
@@ -58,7 +72,7 @@ const WILL_WAIT_MS: u64 = 8_000;
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Store {
     clients: BTreeMap<ClientId, Client>,
-    /// The numbers of the retained messages, all of which are ready.
+    /// The numbers of the retained messages, all of which are kept.
     retained: BTreeMap<RoutingKey, u64>,
     /// The group ids of the queues that have to be deleted.
     doomed: BTreeSet<u64>,
@@ -116,7 +130,7 @@ pub struct Client {
     is_refused: bool,
 }
 
-/// A ready message that is published after its client's connection has ended.
+/// A kept message that is published after its client's connection has ended.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Will {
     pub delay_s: u32,
@@ -210,12 +224,12 @@ impl Store {
         self.doomed.iter().copied()
     }
 
-    pub(super) fn next_deadline(&self) -> Option<u64> {
+    fn next_deadline(&self) -> Option<u64> {
         self.deadlines.first().map(|(due_ms, _)| *due_ms)
     }
 
-    /// Must be called when a ready message has expired or is lost.
-    pub(super) fn forget(&mut self, seq: u64) {
+    /// Must be called when a message has expired or is lost.
+    fn forget(&mut self, seq: u64) {
         if let Some(key) = self.retained_keys.remove(&seq) {
             self.retained.remove(&key);
             self.accounts.retained -= accounts::item(key.len());
@@ -223,7 +237,7 @@ impl Store {
     }
 
     /// Must be called when the dead letters with these numbers are delivered.
-    pub(super) fn forget_letters(&mut self, numbers: RangeInclusive<u64>) {
+    fn forget_letters(&mut self, numbers: RangeInclusive<u64>) {
         for (letter, (id, len)) in self.sent_wills.extract_if(numbers, |_, _| true) {
             self.sent_will_bytes -= u64::from(len);
             self.accounts.wills -= accounts::item(id.len());
@@ -244,7 +258,7 @@ impl Store {
     }
 
     /// Rebuilds what a snapshot leaves out.
-    pub(super) fn finish_restore(&mut self) {
+    fn finish_restore(&mut self) {
         self.retained_keys = self.retained.iter().map(|(key, seq)| (*seq, key.clone())).collect();
         self.accounts.retained = self.retained.keys().map(|key| accounts::item(key.len())).sum();
         std::mem::take(&mut self.sent_wills).into_iter().for_each(|(letter, will)| self.add_sent_will(letter, will));
@@ -256,7 +270,7 @@ impl Store {
 
     /// The sessions that belong in a backup at this time, each with the number of its will. Packet ids do not: by the
     /// restore, a client has used them for other messages, which would be taken for repeats.
-    pub(super) fn saved(&self, now_ms: u64) -> impl Iterator<Item = (Option<u64>, SavedSession)> {
+    fn saved(&self, now_ms: u64) -> impl Iterator<Item = (Option<u64>, SavedSession)> {
         let worth_saving = self.clients.iter().filter(|(_, client)| client.expiry_s > 0 || client.will.is_some());
         worth_saving.map(move |(id, client)| {
             let left_s = |seconds: u32| match client.owner.is_some() || seconds == u32::MAX {
@@ -329,53 +343,8 @@ impl Store {
     }
 }
 
-/// The reply to the request with the sequence number `seq`.
-pub fn answer(session: SessionId, seq: u64, answer: Answer) -> Effect {
-    let kind = Some(ReplyKind::Mqtt(Box::new(mqtt::Answer { kind: Some(answer) })));
-    Effect::Reply { session, seq, reply: queue::Reply { kind } }
-}
-
-impl QueueMachine {
-    /// `None` unless this queue is a virtual host's MQTT store.
-    pub fn store(&self) -> Option<&Store> {
-        self.store.as_deref()
-    }
-
-    /// The retained messages from this routing key on, ascending: the key, the number, the message, and when it expires.
-    pub fn retained<'a>(&'a self, from: &'a str) -> impl Iterator<Item = (&'a RoutingKey, u64, LogRef, Option<u64>)> {
-        let bounds = (Bound::Included(from), Bound::Unbounded);
-        self.store().into_iter().flat_map(move |store| store.retained.range::<str, _>(bounds)).filter_map(
-            |(key, seq)| {
-                let expires_ms = Some(self.attribute_index.expires_ms(*seq)).filter(|at_ms| *at_ms < u64::MAX);
-                Some((key, *seq, self.ready.get(*seq)?.log_ref, expires_ms))
-            },
-        )
-    }
-
-    /// Lends the store to `change`, beside the rest of the machine. `None` if there is no store.
-    fn with_store<T>(&mut self, change: impl FnOnce(&mut Self, &mut Store) -> T) -> Option<T> {
-        let mut store = self.store.take()?;
-        let result = change(self, &mut store);
-        self.store = Some(store);
-        Some(result)
-    }
-
-    /// Applies a request with its message, if it has one, and answers it. Returns false if it is refused.
-    pub(super) fn apply_to_store(
-        &mut self,
-        (session, seq): (SessionId, u64),
-        request: Request,
-        message: Option<(LogRef, Stored<'_>)>,
-        out: &mut Vec<Effect>,
-    ) -> bool {
-        match self.with_store(|machine, store| machine.perform(store, session, &request, message, out)) {
-            Some(Performed::Accepted) => self.answer_from_store(session, seq, &request, out),
-            Some(Performed::Failed(status)) => out.push(answer(session, seq, status.into())),
-            Some(Performed::Refused) | None => return false,
-        }
-        true
-    }
-
+/// The rules for requests. They change the store, and the messages that it keeps.
+impl Messages {
     fn perform(
         &mut self,
         store: &mut Store,
@@ -417,12 +386,12 @@ impl QueueMachine {
                 if bindings.routing_version < u64::MAX {
                     // What is retained from now on reaches the new subscriptions as any other message.
                     let new = client.pending.values_mut().filter(|pending| pending.before == 0);
-                    new.for_each(|lookup| lookup.before = self.ready.next_seq());
+                    new.for_each(|lookup| lookup.before = self.next_seq());
                 }
             }
             Request::Lookup(_) => {}
             Request::Announce(name) => {
-                if !store.announce(name, self.now_ms) {
+                if !store.announce(name, self.base.now_ms) {
                     return Performed::Failed(Status::Busy);
                 }
             }
@@ -446,8 +415,7 @@ impl QueueMachine {
     }
 
     /// Answers a request that was applied, now or earlier, from the present state.
-    pub(super) fn answer_from_store(&self, session: SessionId, seq: u64, request: &Request, out: &mut Vec<Effect>) {
-        let Some(store) = self.store() else { return };
+    fn answer(&self, store: &Store, session: SessionId, seq: u64, request: &Request, out: &mut Vec<Effect>) {
         let client = store.owners.get(&session).map(|id| &store.clients[id]);
         let reply = match (request, client) {
             (Request::Connect(_), Some(client)) => Answer::Connected(mqtt::Connected {
@@ -472,12 +440,6 @@ impl QueueMachine {
             _ => return,
         };
         out.push(answer(session, seq, reply));
-    }
-
-    /// Tells the ousted sessions again, because a leader or a peer link may have lost the notice.
-    pub(super) fn repeat_oustings(&self, out: &mut Vec<Effect>) {
-        let ousted = self.store().into_iter().flat_map(|store| &store.ousted);
-        out.extend(ousted.map(|session| answer(*session, 0, Status::Ousted.into())));
     }
 
     /// Makes the session the client id's owner.
@@ -520,7 +482,7 @@ impl QueueMachine {
         let mut kept = store.take(&id);
         if self.awaits_will(store, &id) {
             // The client is back, so its session must not expire meanwhile.
-            kept.into_iter().for_each(|kept| store.put(id.clone(), Client { left_ms: self.now_ms, ..kept }));
+            kept.into_iter().for_each(|kept| store.put(id.clone(), Client { left_ms: self.base.now_ms, ..kept }));
             return Performed::Failed(Status::Busy);
         }
         if let Some(mut ended) = kept.take_if(|_| connect.clean_start) {
@@ -557,55 +519,33 @@ impl QueueMachine {
 
     /// A will that is kept will be sent, so this is the only time at which it can be refused.
     fn may_keep_will(&self, store: &Store, will: LogRef, known: Option<&Client>) -> bool {
-        let replaced = known.and_then(|known| self.ready.get(known.will.as_ref()?.seq));
+        let replaced = known.and_then(|known| self.get(known.will.as_ref()?.seq));
         let has_room = store.sent_will_bytes < store.limits.bytes
-            && self.has_room_for(store, will.len, replaced.map_or(0, |old| old.log_ref.len));
+            && self.has_room_for(store, will.len, replaced.map_or(0, |old| old.len));
         store.accounts.wills < store.limits.memory && (has_room || will.len <= SMALL_WILL_BYTES)
     }
 
     /// Whether the client's last will is still on its way, and the client has to wait for that.
     fn awaits_will(&self, store: &Store, id: &ClientId) -> bool {
         let last = store.wills_by_client.range((id.clone(), 0)..=(id.clone(), u64::MAX)).next_back();
-        let found = last.and_then(|(_, letter)| self.dead_letters.from(*letter).next());
-        found.is_some_and(|(_, will)| self.now_ms.abs_diff(will.time_ms) < WILL_WAIT_MS)
-    }
-
-    /// Must be called for each session that ends.
-    pub(super) fn leave_store(&mut self, session: SessionId) {
-        self.with_store(|machine, store| {
-            store.ousted.remove(&session);
-            machine.leave(store, session);
-        });
+        let found = last.and_then(|(_, letter)| self.base.dead_letters(*letter).next());
+        found.is_some_and(|(_, will)| self.base.now_ms.abs_diff(will.time_ms) < WILL_WAIT_MS)
     }
 
     /// Ends a session's ownership, which starts the will's delay and the expiry.
     fn leave(&mut self, store: &mut Store, session: SessionId) {
         let Some(id) = store.owners.get(&session).cloned() else { return };
         let client = store.take(&id).expect("an owner has a client");
-        store.put(id.clone(), Client { owner: None, left_ms: self.now_ms, ..client });
+        store.put(id.clone(), Client { owner: None, left_ms: self.base.now_ms, ..client });
         self.act_on_deadline(store, &id);
     }
 
-    /// Sends the wills that are due and ends the sessions that have expired, up to the limit for one log entry.
-    pub(super) fn advance_store(&mut self) {
-        self.with_store(|machine, store| {
-            let due = store
-                .deadlines
-                .iter()
-                .take_while(|(due_ms, _)| *due_ms <= machine.now_ms)
-                .take(machine.config.bounds.expired_max);
-            for id in due.map(|(_, id)| id.clone()).collect::<Vec<_>>() {
-                machine.act_on_deadline(store, &id);
-            }
-        });
-    }
-
     fn act_on_deadline(&mut self, store: &mut Store, id: &ClientId) {
-        if store.clients.get(id).and_then(Client::due_ms).is_none_or(|due_ms| due_ms > self.now_ms) {
+        if store.clients.get(id).and_then(Client::due_ms).is_none_or(|due_ms| due_ms > self.base.now_ms) {
             return;
         }
         let mut client = store.take(id).expect("it has a deadline");
-        if client.ends_ms().is_some_and(|ends_ms| ends_ms <= self.now_ms) {
+        if client.ends_ms().is_some_and(|ends_ms| ends_ms <= self.base.now_ms) {
             return self.end_client(store, id, client);
         }
         self.send_will(store, id, client.will.take());
@@ -628,20 +568,14 @@ impl QueueMachine {
 
     fn send_will(&mut self, store: &mut Store, id: &ClientId, will: Option<Will>) {
         // The will may have been lost with its log entry.
-        let Some((will, message)) = will.and_then(|will| self.ready.remove(will.seq).map(|message| (will, message)))
-        else {
-            return;
-        };
-        store.add_sent_will(self.dead_letters.next(), (id.clone(), message.log_ref.len));
-        self.send_on(message.log_ref);
+        let Some((log_ref, will)) = will.and_then(|will| Some((self.take(will.seq)?, will))) else { return };
+        store.add_sent_will(self.base.send_on(log_ref), (id.clone(), log_ref.len));
         // It may always replace a value such as "online". A restored store knows no limits until its first Connect.
         let fits = |retain: &Retain| {
-            store.epoch == 0
-                || store.retained.contains_key(&retain.key)
-                || self.may_retain(store, message.log_ref, retain)
+            store.epoch == 0 || store.retained.contains_key(&retain.key) || self.may_retain(store, log_ref, retain)
         };
         if let Some(retain) = will.retain.filter(|retain| fits(retain)) {
-            self.retain(store, message.log_ref, *retain);
+            self.retain(store, log_ref, *retain);
         }
     }
 
@@ -649,8 +583,8 @@ impl QueueMachine {
     fn forward(&mut self, store: &mut Store, session: SessionId, id: u16, message: (LogRef, Stored<'_>)) -> bool {
         let (log_ref, retain) = (message.0, is_retained(&message.1).then(|| Retain::of(&message.1)));
         // A salvage may have missed the Connect or a Release, and the publish was confirmed.
-        if self.salvage_since.is_none() {
-            let is_full = self.dead_letters.len() >= store.sent_wills.len() + FORWARDS_MAX
+        if self.base.salvage_since.is_none() {
+            let is_full = self.base.dead_letters_len() as usize >= store.sent_wills.len() + FORWARDS_MAX
                 || retain.as_ref().is_some_and(|retain| !self.may_retain(store, log_ref, retain));
             let unreleased_max = if store.are_sessions_full() { UNRELEASED_MIN } else { RECEIVE_MAX.into() };
             let Some(Client { unreleased, is_refused, .. }) = store.owned_by(session) else { return false };
@@ -663,47 +597,28 @@ impl QueueMachine {
             }
             unreleased.insert(id);
         }
-        self.live_entries.add();
-        self.totals.published += 1;
-        self.send_on(log_ref);
+        self.base.live_entries.add();
+        self.base.totals.published += 1;
+        self.base.send_on(log_ref);
         retain.into_iter().for_each(|retain| self.retain(store, log_ref, retain));
         true
     }
 
-    /// Makes a dead letter of a message that is counted in its entry, and is not ready.
-    fn send_on(&mut self, log_ref: LogRef) {
-        let (reason, time_ms) = (Reason::Expired, self.now_ms);
-        self.dead_letters.push(DeadLetter { log_ref, reason, time_ms, failed: 0, modified: None }, self.config.route());
-    }
-
-    /// Replaces the retained message with this one's routing key. Returns false if a limit refuses it, or if the session
-    /// is no owner: its client may have retained a later value through its next connection.
-    pub(super) fn publish_to_store(&mut self, session: SessionId, log_ref: LogRef, message: &Stored<'_>) -> bool {
-        let retain = Retain::of(message);
-        let accepted = self.with_store(|machine, store| {
-            let may = machine.salvage_since.is_some()
-                || (store.owners.contains_key(&session) && machine.may_retain(store, log_ref, &retain));
-            may.then(|| machine.retain(store, log_ref, retain))
-        });
-        accepted.flatten().is_some()
-    }
-
     fn may_retain(&self, store: &Store, log_ref: LogRef, retain: &Retain) -> bool {
-        let replaced = store.retained.get(&retain.key).and_then(|seq| self.ready.get(*seq));
+        let replaced = store.retained.get(&retain.key).and_then(|seq| self.get(*seq));
         let has_slot = replaced.is_some()
             || ((store.retained.len() as u64) < store.limits.retained && store.accounts.retained < store.limits.memory);
-        retain.is_empty
-            || (has_slot && self.has_room_for(store, log_ref.len, replaced.map_or(0, |old| old.log_ref.len)))
+        retain.is_empty || (has_slot && self.has_room_for(store, log_ref.len, replaced.map_or(0, |old| old.len)))
     }
 
     fn has_room_for(&self, store: &Store, len: u32, replaced_len: u32) -> bool {
-        len <= replaced_len || self.ready.bytes() + u64::from(len - replaced_len) <= store.limits.bytes
+        len <= replaced_len || self.bytes() + u64::from(len - replaced_len) <= store.limits.bytes
     }
 
     fn retain(&mut self, store: &mut Store, log_ref: LogRef, Retain { key, ttl_ms, is_empty }: Retain) {
         self.delete_retained(store, &key);
         if !is_empty {
-            let seq = self.keep(log_ref, ttl_ms.map_or(0, |ttl_ms| self.now_ms.saturating_add(ttl_ms).max(1)));
+            let seq = self.keep(log_ref, ttl_ms.map_or(0, |ttl_ms| self.base.now_ms.saturating_add(ttl_ms).max(1)));
             store.accounts.retained += accounts::item(key.len());
             store.retained_keys.insert(seq, key.clone());
             store.retained.insert(key, seq);
@@ -717,33 +632,14 @@ impl QueueMachine {
         true
     }
 
-    /// Adds a ready message, whose entry may be an earlier one, and returns its number. `expires_ms` 0: never.
-    fn keep(&mut self, log_ref: LogRef, expires_ms: u64) -> u64 {
-        let seq = self.ready.skip(log_ref, None);
-        self.ready.requeue(seq, Message { log_ref, ..Message::default() });
-        self.live_entries.add_to(log_ref.index);
-        self.attribute_index.add(seq, Attributes { expires_ms, ..Attributes::default() });
-        self.attribute_index.mark_ready(seq);
-        self.totals.published += 1;
-        seq
-    }
-
-    fn discard(&mut self, seq: u64) {
-        if let Some(message) = self.ready.remove(seq) {
-            self.attribute_index.mark_not_ready(seq);
-            self.attribute_index.remove(seq);
-            self.exits().remove(Leaving::One(message.log_ref), Exit::Acknowledged);
-        }
-    }
-
     /// Delivers copies of one page of retained messages.
     fn look_up(&self, store: &Store, session: SessionId, lookup: &mqtt::Lookup, out: &mut Vec<Effect>) -> Answer {
         let prefix = patterns::literal_prefix(&lookup.key);
         let is_literal = prefix.len() == lookup.key.len();
         let keys = store.retained.range::<str, _>((Bound::Included(prefix.max(&lookup.from)), Bound::Unbounded));
         let keys = keys.take_while(|(key, _)| if is_literal { **key == prefix } else { key.starts_with(prefix) });
-        let index = self.live_entries.open_index();
-        let mut found = mqtt::Found { index, next_number: self.ready.next_seq(), ..mqtt::Found::default() };
+        let index = self.base.live_entries.open_index();
+        let mut found = mqtt::Found { index, next_number: self.next_seq(), ..mqtt::Found::default() };
         let mut bytes = 0;
         for (visited, (key, seq)) in keys.enumerate() {
             if bytes >= PAGE_BYTES || visited == PAGE_KEYS || found.count == lookup.count_max {
@@ -751,10 +647,10 @@ impl QueueMachine {
                 break;
             }
             let is_wanted = (lookup.before == 0 || *seq < lookup.before) && patterns::matches(&lookup.key, key);
-            let Some(Message { log_ref, .. }) = self.ready.get(*seq).filter(|_| is_wanted) else { continue };
+            let Some(log_ref) = self.get(*seq).filter(|_| is_wanted) else { continue };
             out.push(Effect::Deliver {
                 session,
-                consumer: LOOKUP,
+                consumer: COPIES,
                 delivery_id: found.count.into(),
                 get_seq: 0,
                 seq: index,
@@ -772,27 +668,33 @@ impl QueueMachine {
     }
 
     /// Adds a session or a retained message from a backup. Limits do not refuse it, and what clients have stored meanwhile
-    /// stays. A session comes back as if its connection had just been lost.
-    pub(super) fn restore_to_store(&mut self, log_ref: LogRef, message: &Stored<'_>, state: &queue::Restore) {
-        self.with_store(|machine, store| {
-            let Some(saved) = &state.session else {
-                let mut retain = Retain::of(message);
-                if !state.renews_expiry {
-                    retain.ttl_ms = (state.expires_ms > 0).then(|| state.expires_ms.saturating_sub(machine.now_ms));
-                }
-                if !store.retained.contains_key(&retain.key) {
-                    machine.retain(store, log_ref, retain);
-                }
-                return;
-            };
-            if store.clients.contains_key(saved.client_id.as_str()) {
-                return;
+    /// stays. A session comes back as if its connection had just been lost. Returns false if the state is malformed.
+    fn restore(&mut self, store: &mut Store, log_ref: LogRef, message: &Stored<'_>, state: &queue::Restore) -> bool {
+        if state.own.is_empty() {
+            let mut retain = Retain::of(message);
+            if !state.renews_expiry {
+                retain.ttl_ms = (state.expires_ms > 0).then(|| state.expires_ms.saturating_sub(self.base.now_ms));
             }
-            let will = saved.will_delay_s.map(|delay_s| machine.keep_will(log_ref, message, delay_s));
-            let SavedSession { expiry_s, user, .. } = **saved;
-            let mut client = Client { left_ms: machine.now_ms, expiry_s, user, will, ..Client::default() };
-            saved.holds.iter().for_each(|hold| store.hold(&mut client.holds, hold));
-            store.put(saved.client_id.as_str().into(), client);
-        });
+            if !store.retained.contains_key(&retain.key) {
+                self.retain(store, log_ref, retain);
+            }
+            return true;
+        }
+        let Ok(SavedSession { client_id, expiry_s, holds, will_delay_s, user }) =
+            prost::Message::decode(&state.own[..])
+        else {
+            return false;
+        };
+        if !store.clients.contains_key(client_id.as_str()) {
+            let will = will_delay_s.map(|delay_s| self.keep_will(log_ref, message, delay_s));
+            let mut client = Client { left_ms: self.base.now_ms, expiry_s, user, will, ..Client::default() };
+            for hold in holds {
+                if let Some(&group) = state.queues.get(&hold.queue) {
+                    store.hold(&mut client.holds, &Hold { group, ..hold });
+                }
+            }
+            store.put(client_id.as_str().into(), client);
+        }
+        true
     }
 }

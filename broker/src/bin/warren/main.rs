@@ -8,6 +8,7 @@ use std::{env, ffi::OsString, path::Path, process::ExitCode};
 use tikv_jemallocator::Jemalloc;
 
 mod ctl;
+#[cfg(feature = "perf")]
 mod perf;
 mod server;
 
@@ -33,6 +34,7 @@ const TOOLS: [&str; 7] = [
 ];
 
 fn main() -> ExitCode {
+    warren_broker::protocols::register();
     let mut args: Vec<OsString> = env::args_os().collect();
     if let [_, flag, dir] = args.as_slice()
         && flag == "--write-manuals"
@@ -43,7 +45,7 @@ fn main() -> ExitCode {
     }
     let program = match args.get(1).and_then(|word| word.to_str()) {
         Some("ctl") => Some("warrenctl"),
-        Some("perf") => Some("warren-perf"),
+        Some("perf") if cfg!(feature = "perf") => Some("warren-perf"),
         _ => None,
     };
     // Replace `warren ctl` or `warren perf` with the tool's own name, which help and error messages then show.
@@ -53,6 +55,7 @@ fn main() -> ExitCode {
     let called = args.first().map(Path::new).and_then(Path::file_name);
     match called.and_then(|name| name.to_str()) {
         Some(name) if TOOLS.contains(&name) => ctl::main(args),
+        #[cfg(feature = "perf")]
         Some("warren-perf") => perf::main(args),
         _ => server::main(),
     }

@@ -8,7 +8,7 @@ use std::collections::VecDeque;
 use std::mem::size_of;
 use std::sync::Arc;
 
-use crate::queue::machine::LogRef;
+use crate::base::LogRef;
 
 /// The length of a full chunk.
 const CHUNK_LEN: usize = 512;
@@ -20,7 +20,7 @@ const TOMBSTONE: LogRef = LogRef { index: 0, offset: 0, len: 0 };
 
 /// A queue of consecutively numbered messages, stored in chunks.
 #[derive(Clone, Debug)]
-pub(in crate::queue::machine) struct DenseQueue {
+pub(in crate::queue) struct DenseQueue {
     /// All chunks but the last are full. Only the last can be empty.
     chunks: VecDeque<Arc<Vec<LogRef>>>,
     /// How many positions at the start of the first chunk were removed already.

@@ -7,7 +7,7 @@ use warren_proto::record::{Events, peek_read, system};
 
 use super::generate::config;
 use super::*;
-use crate::queue::client::{Accepted, ChannelId, QueueClient, QueueNotice, RequestKind, Share};
+use crate::client::{Accepted, ChannelId, QueueClient, QueueNotice, RequestKind, Share};
 
 const CHANNEL: ChannelId = ChannelId { number: 1, opening: 1 };
 const SESSIONS: usize = 3;
@@ -230,7 +230,7 @@ impl World {
                 preview.repeat(&self.machine, request.session(), &mut early);
             }
         }
-        if self.preview.is_none() && self.machine.term == self.meta.term {
+        if self.preview.is_none() && self.machine.base.term == self.meta.term {
             let preview = self.preview.insert(Preview::new(&self.machine));
             for (meta, payload) in &self.uncommitted {
                 preview.open_entry(meta, &payload.clone().into());
@@ -278,7 +278,7 @@ impl World {
         self.log.insert(meta.index, payload.into());
         check(&self.machine);
         let chunks = self.machine.snapshot();
-        self.machine = QueueMachine::restore(self.machine.declared().clone(), &chunks).expect("its own snapshot");
+        self.machine = QueueMachine::restore(self.machine.base().declared.clone(), &chunks).expect("its own snapshot");
         assert_eq!(self.machine.snapshot(), chunks);
         self.early.retain(|seq| !effects.iter().any(|effect| number(effect) == Some(*seq)));
         if let Some(preview) = &mut self.preview {
@@ -324,7 +324,7 @@ impl World {
                         let is_allowed =
                             client.core.speculates && !Stored::decode(payload).expect("a message").persistent;
                         assert!(
-                            is_allowed && self.machine.config.kind == Kind::Classic,
+                            is_allowed && self.machine.base.config.kind == Kind::Classic,
                             "{effect:?} must wait for its commit"
                         );
                     }
@@ -406,10 +406,10 @@ impl World {
         assert!(self.machine.handover.is_none(), "the handover has ended");
         for client in &self.clients {
             for (consumer, link) in client.links.iter().filter(|(id, _)| client.consumers.contains(id)) {
-                let attach = self.machine.attached(client.id, *consumer).expect("the link has survived");
+                let attach = self.machine.base().attached(client.id, *consumer).expect("the link has survived");
                 assert_eq!((link.drain, attach.upto), (None, Some(link.upto)), "its answer and its credit");
             }
-            let slot = self.machine.session_slots.get(&client.id);
+            let slot = self.machine.base.session_slots.get(&client.id);
             let unacked = self.machine.unacked.iter();
             let unacked = unacked.filter(|(_, unacked)| Some(&unacked.session) == slot);
             let held: BTreeSet<u64> = client.held.iter().map(|(seq, _)| *seq).collect();
@@ -487,13 +487,13 @@ fn with_idle_consumer(config: Config) -> World {
 fn a_delivered_publish_that_is_lost_comes_again_when_its_consumer_has_room() {
     let mut world = with_idle_consumer(Config::default());
     world.step(0, &Step::Receive);
-    assert_eq!((world.delivered.len(), world.machine.totals.published), (1, 0));
+    assert_eq!((world.delivered.len(), world.machine.base.totals.published), (1, 0));
     world.fail(0, true);
     world.finish();
     assert_eq!(world.delivered.len(), 1);
     world.step(0, &Step::Settle(Outcome::Ack));
     world.finish();
-    assert_eq!((world.repeated, world.machine.totals.redelivered), (1, 1));
+    assert_eq!((world.repeated, world.machine.base.totals.redelivered), (1, 1));
 }
 
 #[test]
@@ -501,7 +501,7 @@ fn a_lost_publish_that_nobody_has_got_is_not_marked() {
     let mut world = with_idle_consumer(Config::default());
     world.fail(0, true);
     world.finish();
-    assert_eq!((world.lost, world.delivered.len(), world.machine.totals.redelivered), (1, 1, 0));
+    assert_eq!((world.lost, world.delivered.len(), world.machine.base.totals.redelivered), (1, 1, 0));
 }
 
 #[test]
@@ -512,7 +512,7 @@ fn a_message_that_the_next_leader_refuses_was_not_delivered() {
     world.step(0, &Step::Receive);
     world.fail(0, true);
     world.finish();
-    assert_eq!(world.delivered.len() as u64 + world.machine.totals.refused, 1);
+    assert_eq!(world.delivered.len() as u64 + world.machine.base.totals.refused, 1);
 }
 
 #[test]

@@ -29,7 +29,7 @@ impl Queue {
 
     /// Applies a batch to a machine that is restored from the snapshot. Returns the annotations of each delivery.
     fn send(&mut self, fill: impl FnOnce(&mut BatchWriter)) -> Vec<String> {
-        let restored = QueueMachine::restore(self.machine.declared().clone(), &self.machine.snapshot());
+        let restored = QueueMachine::restore(self.machine.base().declared.clone(), &self.machine.snapshot());
         let used = self.used();
         self.machine = restored.expect("its own snapshot");
         assert_eq!(self.used(), used);
@@ -60,7 +60,7 @@ impl Queue {
     }
 
     fn used(&self) -> usize {
-        self.machine.attribute_index.modified_bytes() + self.machine.dead_letters.modified_bytes()
+        self.machine.attribute_index.modified_bytes() + self.machine.base.dead_letters.modified_bytes()
     }
 }
 
@@ -91,12 +91,12 @@ fn annotations_and_failures_stay_with_a_message_and_its_dead_letter() {
     assert_eq!(queue.send(|batch| batch.settle(Outcome::Reject, &both)), ["x-a=1 x-b=2", "x-b=2"]);
     queue.modify(queue::Modify { is_undeliverable: true, ..annotate([1], "x-a", 3) });
     queue.send(|batch| batch.settle(Outcome::Discard, &both));
-    let letters = queue
-        .machine
-        .dead_letters(0)
-        .map(|(_, letter)| format!("{} {}", letter.failed, show(&letter.modified.as_ref().expect("annotations").0)));
+    let letters =
+        queue.machine.base().dead_letters(0).map(|(_, letter)| {
+            format!("{} {}", letter.failed, show(&letter.modified.as_ref().expect("annotations").0))
+        });
     assert_eq!(letters.collect::<Vec<_>>(), ["1 x-a=3 x-b=2", "2 x-b=2"]);
-    queue.machine.remove_dead_letters(Exit::DeadLettered, &both);
+    queue.machine.base.remove_dead_letters(Exit::DeadLettered, &both);
     assert_eq!(queue.used(), 0);
 }
 

@@ -353,13 +353,16 @@ impl World {
         assert_eq!((stats.ready, stats.unacked, stats.consumers), self.model.counts());
         let dead_letters: Vec<_> = self
             .machine
+            .base()
             .dead_letters(0)
-            .map(|(id, letter)| (id, (letter.clone(), self.machine.dead_letter(id).expect("it has a route").1.clone())))
+            .map(|(id, letter)| {
+                (id, (letter.clone(), self.machine.base().dead_letter(id).expect("it has a route").1.clone()))
+            })
             .collect();
         assert_eq!(dead_letters, self.model.dead_letters());
         self.check_deadline();
-        for session in self.machine.sessions() {
-            assert_eq!(self.machine.last_seq(session), self.model.last_seq(session));
+        for session in self.machine.base().sessions() {
+            assert_eq!(self.machine.base().last_seq(session), self.model.last_seq(session));
         }
         self.check_entries();
         self.check_order(&effects);
@@ -553,7 +556,7 @@ fn a_queue_thinned_out_in_the_middle_keeps_its_order() {
         assert_eq!(restored.snapshot(), chunks);
         machine = restored;
     }
-    assert_eq!(machine.ready_len(), expected.len() as u64);
+    assert_eq!(machine.backlog(), expected.len() as u64);
     let mut batch = BatchWriter::new(session, MESSAGES + 1);
     for _ in &expected {
         batch.push(&Command::Get(queue::Get { no_ack: true, peek_position: 0, is_acked_by_session: false }));

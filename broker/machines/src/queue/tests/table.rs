@@ -5,7 +5,7 @@
 //! new [OPTION]...                    creates an empty queue. Options: limit=N (delivery limit), auto-delete, quorum,
 //!                                      ttl=MS, expires=MS, len=N, bytes=N, reject, reject-dlx, dead-letters, single,
 //!                                      max-priority=N, retry=MS [retry-max=MS] [retry-failed] [retry-returned],
-//!                                      deduplicates, store, at-least-once, dead-letters-max=N, expired-max=N
+//!                                      deduplicates, at-least-once, dead-letters-max=N, expired-max=N
 //! A COMMAND[; COMMAND]...            session A sends a batch, which becomes a log entry. Commands:
 //!                                      publish N [ttl=MS] [priority=N] [body=BYTES] [origin=GROUP:ID:FLOOR] [key=N]
 //!                                      get [no-ack] · peek POSITION · purge · stat · delete [if-unused] [if-empty]
@@ -18,7 +18,7 @@
 //!                                      ack|discard|reject|release RANGE[,RANGE]...
 //!                                      modify RANGE [failed] [undeliverable] [at=MS]
 //!                                      garbage (a command that cannot be decoded) · skip (leaves out one number)
-//!                                      and those for MQTT, in `store.rs`
+//!                                      pubrec RANGES · pubcomp RANGES (the two steps of a delivery)
 //! A again FROM [TO]                  session A sends its commands from number FROM on (up to TO) again
 //! tick                               an entry that only lets time pass
 //! delivered RANGE[,RANGE]...         these dead letters were delivered to all their target queues
@@ -36,38 +36,22 @@
 //! leader                             prints the effects that a new leader performs
 //! ```
 //!
+//! The tests of a protocol's machine include this file too. The module above it has `Subject`, `check`, `summary`,
+//! `push_own` and `describe_own`.
+//!
 //! A session is a letter, followed by `@NODE.INCARNATION` unless that is 1.1.
 
 use std::fmt::Write as _;
 
-use crate::queue_settings::DeadLetterStrategy;
 use bytes::Bytes;
 use warren_proto::record::{BatchWriter, Origin, Publish};
 
 use super::*;
 
-#[test]
-fn the_machine_answers_as_the_scripts_say() {
-    check_file("deliver.txt", include_str!("cases/deliver.txt"));
-    check_file("settle.txt", include_str!("cases/settle.txt"));
-    check_file("sessions.txt", include_str!("cases/sessions.txt"));
-    check_file("end.txt", include_str!("cases/end.txt"));
-    check_file("limits.txt", include_str!("cases/limits.txt"));
-    check_file("outcomes.txt", include_str!("cases/outcomes.txt"));
-    check_file("retry.txt", include_str!("cases/retry.txt"));
-    check_file("expiry.txt", include_str!("cases/expiry.txt"));
-    check_file("dead_letters.txt", include_str!("cases/dead_letters.txt"));
-    check_file("priorities.txt", include_str!("cases/priorities.txt"));
-    check_file("single_active.txt", include_str!("cases/single_active.txt"));
-    check_file("timeouts.txt", include_str!("cases/timeouts.txt"));
-    check_file("configure.txt", include_str!("cases/configure.txt"));
-    check_file("allowances.txt", include_str!("cases/allowances.txt"));
-    check_file("link_credit.txt", include_str!("cases/link_credit.txt"));
-    check_file("handover.txt", include_str!("cases/handover.txt"));
-    check_file("mqtt.txt", include_str!("cases/mqtt.txt"));
-}
-
-fn check_file(name: &str, text: &str) {
+/// `name` is a path below `src`.
+pub(super) fn check_file(name: &str) {
+    let path = format!("{}/src/{name}", env!("CARGO_MANIFEST_DIR"));
+    let text = std::fs::read_to_string(&path).expect("the case file is there");
     let mut world = World::new();
     let mut actual = String::new();
     for paragraph in text.trim_end().split("\n\n") {
@@ -80,7 +64,6 @@ fn check_file(name: &str, text: &str) {
     }
     let actual = actual.trim_end().to_owned() + "\n";
     if std::env::var_os("UPDATE_EXPECT").is_some() {
-        let path = format!("{}/src/queue/machine/tests/cases/{name}", env!("CARGO_MANIFEST_DIR"));
         std::fs::write(path, actual).expect("the case file can be written");
     } else {
         assert_eq!(text, actual, "{name}: run with UPDATE_EXPECT=1 and look at what changed");
@@ -88,7 +71,7 @@ fn check_file(name: &str, text: &str) {
 }
 
 pub(super) struct World {
-    pub(super) machine: QueueMachine,
+    pub(super) machine: Subject,
     index: u64,
     term: u64,
     time_ms: u64,
@@ -168,7 +151,6 @@ fn config(words: &[&str]) -> Config {
             },
             single_active_consumer: words.contains(&"single"),
             priority_max: option(words, "max-priority"),
-            duty: if words.contains(&"store") { Duty::Store } else { Duty::Queue },
             deduplicates: words.contains(&"deduplicates"),
             delayed_retry: option(words, "retry").map(|min_ms: u64| DelayedRetry {
                 failed: !words.contains(&"retry-returned"),
@@ -184,7 +166,7 @@ fn config(words: &[&str]) -> Config {
 impl World {
     pub(super) fn new() -> Self {
         Self {
-            machine: QueueMachine::new(Config::default()),
+            machine: Subject::new(Config::default()),
             index: 0,
             term: 1,
             time_ms: 0,
@@ -198,7 +180,7 @@ impl World {
         match *words.as_slice() {
             ["new", ..] => {
                 *self = Self::new();
-                self.machine = QueueMachine::new(config(&words));
+                self.machine = Subject::new(config(&words));
             }
             ["configure", version, ..] => {
                 let configure = config(&words).to_proto(number(version));
@@ -261,8 +243,8 @@ impl World {
             }
             ["snapshot"] => {
                 let chunks = self.machine.snapshot();
-                let config = self.machine.declared().clone();
-                self.machine = QueueMachine::restore(config, &chunks).expect("a machine can restore its own snapshot");
+                let config = self.machine.base().declared.clone();
+                self.machine = Subject::restore(config, &chunks).expect("a machine can restore its own snapshot");
                 assert_eq!(self.machine.snapshot(), chunks);
             }
             ["leader"] => self.machine.entered_leader(&mut self.effects),
@@ -345,7 +327,7 @@ impl World {
             None => String::new(),
             Some(due_ms) => format!(", due in {}", due_ms.saturating_sub(self.time_ms)),
         };
-        let store = super::store::summary(&self.machine);
+        let store = summary(&self.machine);
         writeln!(text, "= ready {ready}, unacked {unacked}, consumers {consumers}{dead_letters}{due}{ended}{store}")
             .expect("a string grows");
         text
@@ -412,7 +394,7 @@ fn push(batch: &mut BatchWriter, command: &str) {
             priority: option(&words, "priority").unwrap_or(0),
             timeout_ms: option(&words, "timeout").unwrap_or(0),
             allowance: option(&words, "allowance"),
-            owner: flag("device").then_some(queue::BridgeOwner { bridge: warren_model::mqtt::NO_BRIDGE, epoch: 1 }),
+            owner: flag("device").then_some(queue::BridgeOwner { bridge: queue::BridgeOwner::CLIENT, epoch: 1 }),
             upto: flag("link").then_some(0),
             ..queue::Attach::default()
         })),
@@ -443,7 +425,7 @@ fn push(batch: &mut BatchWriter, command: &str) {
             batch.push(&Command::Written(queue::Written { consumer: number(words[1]), written: number(words[2]) }));
         }
         "down" => batch.push(&Command::SessionDown(session(words[1]))),
-        _ => super::store::push(batch, &words),
+        _ => push_own(batch, &words),
     }
 }
 
@@ -482,8 +464,10 @@ fn describe(effect: &Effect) -> String {
         Effect::Refused { session, range } => {
             format!("{} refused {}-{}", name(*session), range.first, range.first + u64::from(range.len) - 1)
         }
-        Effect::Reply { session, seq, reply: queue::Reply { kind: Some(ReplyKind::Mqtt(answer)) } } => {
-            format!("{} reply {seq} {}", name(*session), super::store::describe(answer))
+        Effect::Reply { session, seq, reply: queue::Reply { kind: Some(kind) } }
+            if let Some(text) = describe_own(kind) =>
+        {
+            format!("{} reply {seq} {text}", name(*session))
         }
         Effect::Reply { session, seq, reply } => {
             let kind = reply.kind.as_ref().map(|kind| format!("{kind:?}")).unwrap_or_default();
@@ -508,7 +492,7 @@ fn describe(effect: &Effect) -> String {
         } => {
             let recipient = match *consumer {
                 0 => format!("get {get_seq}"),
-                super::super::store::LOOKUP => format!("lookup#{delivery_id}"),
+                COPIES => format!("lookup#{delivery_id}"),
                 _ => format!("{consumer}#{delivery_id}"),
             };
             let mut text = format!("{} {recipient} <- message {seq}, entry {}", name(*session), log_ref.index);
@@ -521,6 +505,21 @@ fn describe(effect: &Effect) -> String {
         Effect::SessionEnded { session } => format!("{} session ended", name(*session)),
         Effect::ConsumerTimedOut { session, consumer } => format!("{} {consumer} timed out", name(*session)),
         Effect::QueueEnded => "queue ended".to_owned(),
-        Effect::FanOut(_) | Effect::Subscription { .. } => panic!("only an inbox has this effect"),
+        Effect::FanOut(_) | Effect::Called { .. } => panic!("only an inbox has this effect"),
     }
+}
+
+/// Encoded properties with this deduplication key, if any.
+pub(super) fn keyed_properties(key: Option<u8>) -> Bytes {
+    let headers = key.map(|key| {
+        let mut headers = warren_model::types::Table::new();
+        headers.insert("x-deduplication-header", warren_model::types::Value::U8(key));
+        headers
+    });
+    let properties = warren_model::types::Properties { headers, ..warren_model::types::Properties::default() };
+    properties.to_bytes()
+}
+
+pub(crate) fn meta(index: u64) -> Meta {
+    Meta { index, term: 1, time_ms: 1_000 * index, version: version::LATEST }
 }

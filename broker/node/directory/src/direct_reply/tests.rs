@@ -2,7 +2,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
-use warren_machines::queue::client::ChannelId;
+use warren_machines::client::ChannelId;
 use warren_proto::record::SessionId;
 
 use super::{OVERHEAD, QUEUE, Registry, RegistryHandle, Reply, Token, UNREAD_MAX, is_reply_name};

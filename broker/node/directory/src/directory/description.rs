@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use warren_cluster::group::shell::GroupShell;
 use warren_cluster::group::{Role, Status};
 use warren_cluster::machine::Machine;
-use warren_machines::queue::machine::{Balance, Cached, Losses};
+use warren_machines::base::{Balance, Cached, Losses};
 use warren_proto::record::SessionId;
 
 use crate::statistics::{Lengths, QueueGauges};

@@ -10,11 +10,11 @@ use warren_cluster::NodeId;
 use warren_cluster::group::Event;
 use warren_cluster::log::writer::Persisted;
 use warren_machines::backup;
+use warren_machines::base::{BrowseFrom, BrowsedPart};
 use warren_machines::metadata::Queue;
-use warren_machines::queue::machine::{BrowseFrom, BrowsedPart};
 use warren_proto::queue;
 
-use super::{Replica, SessionEvent, StorePage, StoreQuery};
+use super::{Replica, SessionEvent};
 use crate::mailbox::{Mailbox, Refused};
 
 /// The byte limit for a mailbox. It applies to batches and to Raft messages separately.
@@ -99,8 +99,8 @@ pub enum Inbound {
         /// Receives the next page of messages.
         answer: oneshot::Sender<BrowsedPart>,
     },
-    /// List the sessions or the retained messages of an MQTT store. Only the leader answers.
-    ListStore { query: StoreQuery, answer: oneshot::Sender<StorePage> },
+    /// Ask a protocol's machine: see [`Rules::query`](warren_machines::base::Rules::query). Only the leader answers.
+    Query { question: String, answer: oneshot::Sender<String> },
     /// Sample arriving messages for the live tail. Only the leader answers.
     Tail {
         /// The number of the first sample to return.

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use prost::Message as _;
 use warren_cluster::NodeId;
 use warren_cluster::transport::Port;
-use warren_machines::queue::client::ChannelId;
+use warren_machines::client::ChannelId;
 use warren_proto::node::{DirectReply, DirectReplyQuery, DirectReplyStatus, NodeMessage, node_message::Kind};
 use warren_proto::record::SessionId;
 

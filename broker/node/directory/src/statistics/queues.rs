@@ -7,9 +7,9 @@ use std::sync::Arc;
 use rustc_hash::{FxHashMap, FxHashSet};
 use warren_cluster::GroupId;
 use warren_cluster::group::Status;
+use warren_machines::base::Balance;
 use warren_machines::metadata::arguments::DeadLetterStrategy;
 use warren_machines::metadata::{Catalog, Queue};
-use warren_machines::queue::machine::Balance;
 use warren_model::name::VhostName;
 use warren_proto::record::Exit;
 

@@ -9,8 +9,8 @@ use std::sync::Arc;
 use rustc_hash::FxHashMap;
 use serde::{Deserialize, Serialize};
 use warren_cluster::GroupId;
+use warren_machines::base::Balance;
 use warren_machines::metadata::Queue;
-use warren_machines::queue::machine::Balance;
 use warren_model::name::{ExchangeName, VhostName};
 
 use super::figures::*;

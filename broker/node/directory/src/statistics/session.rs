@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use rustc_hash::FxHashMap;
 use warren_cluster::GroupId;
+use warren_machines::client::ChannelId;
 use warren_machines::metadata::Kind;
-use warren_machines::queue::client::ChannelId;
 use warren_model::name::{ExchangeName, UserName, VhostName};
 
 use super::figures::{Churn, ClientGauges, ExchangeMessages, Figures, Logins, Messages, Traffic};
@@ -77,7 +77,7 @@ impl Tally {
 pub struct SessionReport {
     /// The label of the protocol in metrics.
     pub protocol: &'static str,
-    /// Whether the client speaks MQTT.
+    /// Whether the client has a client id, as devices do. They come in great numbers.
     pub is_device: bool,
     pub user: UserName,
     pub vhost: VhostName,

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use warren_cluster::group::{Role, Status};
+use warren_machines::client::ChannelId;
 use warren_machines::metadata::{Arguments, EffectivePolicies, Kind, NodeIncarnation, Placement, Purpose, Queue};
-use warren_machines::queue::client::ChannelId;
 use warren_model::types::table::PackedTable;
 use warren_proto::record::SessionId;
 

@@ -4,14 +4,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use actix::prelude::*;
-use warren_cluster::group::shell::Io;
-use warren_cluster::group::{Error, Options};
+use warren_cluster::group::Error;
 use warren_directory::clock::now_ms;
-use warren_directory::directory::{Directory, Inbound};
+use warren_directory::directory::Inbound;
 use warren_directory::fairness::{FilterTurn, Turn};
 use warren_directory::fatal;
-use warren_directory::mailbox::start_registered;
-use warren_directory::metadata::MetadataClient;
+use warren_directory::mailbox::{MailboxRef, start_registered};
 use warren_machines::metadata::Queue;
 
 use super::supervisor::{Environment, SupervisedReplica};
@@ -35,16 +33,12 @@ impl QueueActor {
     pub fn start(
         arbiter: &ArbiterHandle,
         queue: Arc<Queue>,
-        directory: Arc<Directory>,
-        metadata: MetadataClient,
-        io: Io,
-        options: Options,
+        environment: impl FnOnce(MailboxRef<Inbound>) -> Environment + Send + 'static,
         register: impl FnOnce(Addr<Self>),
     ) {
         let (capacity, turn) = super::allowance(&queue);
         start_registered(arbiter, capacity, register, move |ctx| {
-            let environment =
-                Environment { directory, metadata, mailbox: Arc::new(ctx.address().recipient()), io, options };
+            let environment = environment(Arc::new(ctx.address().recipient()));
             Self {
                 replica: SupervisedReplica::new(queue, environment).with_head_timestamp(),
                 ticking: None,

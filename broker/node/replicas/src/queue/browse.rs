@@ -2,7 +2,7 @@
 //! normal work in between.
 
 use bytes::Bytes;
-use warren_machines::queue::machine::{BrowseFrom, BrowsedMessage, BrowsedPart, MessageState, QueueMachine};
+use warren_machines::base::{BrowseFrom, BrowsedMessage, BrowsedPart, MessageState};
 use warren_proto::record::MessageTimes;
 
 use super::readers::{StreamLog, end_of_lost};
@@ -11,24 +11,12 @@ use super::readers::{StreamLog, end_of_lost};
 const MESSAGES_MAX: usize = 128;
 const BYTES_MAX: usize = 512 << 10;
 
-/// The index of the log entry that [`browse`] reads first.
-pub(super) fn first_entry(machine: &QueueMachine, from: BrowseFrom) -> Option<u64> {
-    let from = machine.browse_start(from);
-    match machine.stream() {
-        Some(stream) => stream.entry_before(from).map(|(index, _)| index),
-        None => machine.browse(from, 1).first().map(|(_, log_ref, ..)| log_ref.index),
-    }
-}
-
 /// Reads one part of the queue's messages, starting at `from`. Once the part has a message, it ends before an entry that
 /// has to be fetched.
-pub(super) fn browse(log: &mut impl StreamLog, from: BrowseFrom) -> BrowsedPart {
-    let from = log.machine().browse_start(from);
-    if log.machine().stream().is_some() {
-        return browse_stream(log, from);
-    }
+pub(super) fn listed(log: &mut dyn StreamLog, from: BrowseFrom) -> BrowsedPart {
+    let from = from.start(log.machine().numbers());
     // Fetches one extra message to find out whether there is a next part.
-    let found = log.machine().browse(from, MESSAGES_MAX + 1);
+    let found = log.machine().list(from, MESSAGES_MAX + 1);
     let (mut part, mut bytes) = (BrowsedPart::default(), 0);
     let mut entry = None;
     for (number, log_ref, state, deliveries) in found {
@@ -62,11 +50,10 @@ pub(super) fn browse(log: &mut impl StreamLog, from: BrowseFrom) -> BrowsedPart 
     part
 }
 
-fn browse_stream(log: &mut impl StreamLog, from: u64) -> BrowsedPart {
-    let (mut part, mut bytes) = (BrowsedPart::default(), 0);
-    let Some(stream) = log.machine().stream() else {
-        return part;
-    };
+/// The same for a stream.
+pub(super) fn stream(log: &mut dyn StreamLog, from: BrowseFrom) -> BrowsedPart {
+    let (mut part, mut bytes, from) = (BrowsedPart::default(), 0, from.start(log.machine().numbers()));
+    let stream = log.stream();
     let Some((mut index, mut offset)) = stream.entry_before(from) else {
         return part;
     };
@@ -78,9 +65,7 @@ fn browse_stream(log: &mut impl StreamLog, from: u64) -> BrowsedPart {
         let Some((time_ms, payload)) = entry else {
             return part;
         };
-        let Some(stream) = log.machine().stream() else {
-            return part;
-        };
+        let stream = log.stream();
         let times = MessageTimes::of(&payload, time_ms);
         for (start, len) in stream.message_spans(index, &payload) {
             let number = offset;

@@ -10,7 +10,7 @@ use std::collections::hash_map::Entry;
 
 use bytes::Bytes;
 use rustc_hash::FxHashMap;
-use warren_machines::queue::client::BATCH_BYTES_MAX;
+use warren_machines::client::BATCH_BYTES_MAX;
 use warren_proto::record::{self, SessionId};
 
 /// Twice what a leader keeps uncommitted: one half is being written, and the other is ready to follow.
@@ -52,7 +52,7 @@ impl Credit {
 
     /// Records a batch that has arrived. Returns false if it is a copy of one that is not applied yet. A copy of an
     /// applied batch is accepted: its answer may have been lost, and only applying the copy repeats that.
-    /// `last_seq` is [`QueueMachine::last_seq`](warren_machines::queue::machine::QueueMachine::last_seq).
+    /// `last_seq` is [`QueueMachine::last_seq`](warren_machines::base::Base::last_seq).
     pub(super) fn accept(&mut self, batch: &[u8], last_seq: impl FnOnce(SessionId) -> u64) -> bool {
         let Some(id) = id_of(batch) else { return true };
         self.change(id, |unapplied, found| {

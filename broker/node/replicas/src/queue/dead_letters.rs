@@ -12,7 +12,7 @@
 //! Messages of a delayed exchange take the same path when their delay has passed: they are dead letters of the hidden
 //! queue that held them, without a death, and are tried again if they are refused.
 //!
-//! So do the wills and the publishes with QoS 2 of an MQTT store, through the exchange that they were published to.
+//! So do the messages that a protocol's store sends on, through the exchange that they were published to.
 //!
 //! The target queues see an ordinary session. It ends when this replica stops leading. The next leader sends all dead
 //! letters again that are still in the state machine; the targets detect duplicates by their [`Origin`].
@@ -24,10 +24,10 @@ use rangemap::RangeSet;
 use warren_cluster::GroupId;
 use warren_directory::directory::{Directory, Inbound, SessionEvent};
 use warren_directory::mailbox::{Mailbox, MailboxRef, Refused};
+use warren_machines::base::{LogRef, MessageMachine};
+use warren_machines::client::{ChannelId, NackCause, QueueNotice};
 use warren_machines::metadata::arguments::DeadLetterStrategy;
 use warren_machines::metadata::{Catalog, Lease, Purpose, Queue, View};
-use warren_machines::queue::client::{ChannelId, NackCause, QueueNotice};
-use warren_machines::queue::machine::{LogRef, QueueMachine};
 use warren_model::exchange::TURN_STEPS_MAX;
 use warren_proto::record::{BatchWriter, Command, Exit, NumberRange, Origin, SessionId};
 use warren_session::session::leaders::Leaders;
@@ -61,7 +61,7 @@ const CHANNEL: ChannelId = ChannelId { number: 0, opening: 0 };
 
 /// Read access to the queue's state machine and messages.
 pub(super) trait MessageSource {
-    fn machine(&self) -> &QueueMachine;
+    fn machine(&self) -> &dyn MessageMachine;
 
     /// The latest forced recovery that the machine has been through. The metadata may be ahead of that, or behind.
     fn recovery_epoch(&self) -> u64 {
@@ -194,7 +194,7 @@ impl DeadLetterPublisher {
     /// Sends dead letters, within the limits. Returns the commands that remove those that are done from the state machine.
     pub(super) fn work(&mut self, source: &mut impl MessageSource, now_ms: u64) -> Option<Bytes> {
         self.warnings.watch_delivery_limit(&self.queue, source.machine(), now_ms);
-        if self.session.is_none() && source.machine().has_dead_letters() {
+        if self.session.is_none() && source.machine().base().has_dead_letters() {
             let queue = self.directory.mailbox(self.queue.group)?;
             let id = self.directory.open_session_with(|session| Arc::new(SessionMailbox { session, queue }));
             self.session = Some(Box::new(PublisherSession {
@@ -291,9 +291,9 @@ impl DeadLetterPublisher {
     }
 
     /// When to call [`DeadLetterPublisher::tick`] next.
-    pub(super) fn next_tick_ms(&self, machine: &QueueMachine, now_ms: u64) -> Option<u64> {
+    pub(super) fn next_tick_ms(&self, machine: &dyn MessageMachine, now_ms: u64) -> Option<u64> {
         // Messages may have died since the last call of `work`, or the queue may have had to put that call off.
-        let unseen = |first| machine.dead_letters(first).next().map(|_| now_ms + TICK_MS);
+        let unseen = |first| machine.base().dead_letters(first).next().map(|_| now_ms + TICK_MS);
         let Some(session) = &self.session else { return unseen(0) };
         let times = [
             unseen(session.next_id),
@@ -357,11 +357,11 @@ impl PublisherSession {
     /// Puts dead letters into their lanes, and sends the copies that need not wait there.
     fn route_new(&mut self, turn: &mut Turn<'_>) -> Result<(), Wait> {
         for _ in 0..TURN_MAX {
-            let new = turn.source.machine().dead_letters(self.next_id).next().map(|(id, _)| id);
+            let new = turn.source.machine().base().dead_letters(self.next_id).next().map(|(id, _)| id);
             let Some(id) = new.or_else(|| Some(self.lanes.unrouted.first()?.start)) else { return Ok(()) };
             let (required, reached) = turn.progress;
             if id >= self.required.0 && reached < required {
-                let last = turn.source.machine().dead_letters(id).next_back().map_or(id, |(last, _)| last);
+                let last = turn.source.machine().base().dead_letters(id).next_back().map_or(id, |(last, _)| last);
                 self.required = (last + 1, required);
             }
             if (reached < self.required.1 || !turn.has_lease) && !turn.is_last_chance {
@@ -403,11 +403,13 @@ impl PublisherSession {
         if self.steps >= TURN_STEPS_MAX {
             return Err(Wait::Turn);
         }
-        let Some(at) = turn.source.machine().dead_letter(id).map(|(letter, _)| letter.log_ref) else { return Ok(None) };
+        let Some(at) = turn.source.machine().base().dead_letter(id).map(|(letter, _)| letter.log_ref) else {
+            return Ok(None);
+        };
         // If the log cannot be read, the replica repairs it, or tells the machine that the entry is lost.
         let payload = turn.source.fetch(at).then(|| turn.source.read(at)).flatten().ok_or(Wait::Input)?;
         let machine = turn.source.machine();
-        let floor = machine.dead_letters(0).next().map_or(id, |(first, _)| first);
+        let floor = machine.base().dead_letters(0).next().map_or(id, |(first, _)| first);
         let origin = Origin { group: turn.queue.source_number(turn.source.recovery_epoch()), id, floor };
         let Some(mut routed) = Routed::new((turn.queue, machine), origin, &payload, &turn.catalog, self.id.node) else {
             return Ok(None);
@@ -464,7 +466,7 @@ impl PublisherSession {
         let is_behind = turn
             .catalog
             .queue_by_group(turn.queue.group)
-            .is_some_and(|queue| !queue.is_ended() && queue.configured > turn.source.machine().config_version());
+            .is_some_and(|queue| !queue.is_ended() && queue.configured > turn.source.machine().base().config_version);
         stranded.version.take_if(|_| cause == NoTarget::Unknown || is_behind);
     }
 

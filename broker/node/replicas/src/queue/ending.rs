@@ -5,8 +5,8 @@
 
 use bytes::Bytes;
 use warren_directory::metadata::MetadataClient;
+use warren_machines::base::MessageMachine;
 use warren_machines::metadata::{Change, Queue};
-use warren_machines::queue::machine::QueueMachine;
 use warren_proto::record::{Command, system};
 
 /// A step is repeated after this time, and then after twice as long up to the second value. The metadata give a change
@@ -33,7 +33,7 @@ impl Ending {
     #[inline]
     pub(super) fn advance(
         &mut self,
-        (queue, machine): (&Queue, &QueueMachine),
+        (queue, machine): (&Queue, &dyn MessageMachine),
         is_announced: bool,
         metadata: &MetadataClient,
         now_ms: u64,
@@ -41,10 +41,10 @@ impl Ending {
         let last = self.0.take();
         let awaits_replies = !is_announced
             && last.is_none_or(|(step, at_ms, _)| step == Step::SendReplies && now_ms.abs_diff(at_ms) < REPLIES_MS);
-        let step = match (queue.is_ended(), machine.has_dead_letters()) {
-            (false, _) if !machine.has_ended() => return None,
+        let step = match (queue.is_ended(), machine.base().has_dead_letters()) {
+            (false, _) if !machine.base().ended => return None,
             (false, _) if awaits_replies => Step::SendReplies,
-            (true, _) if !machine.has_ended() => Step::EndMachine,
+            (true, _) if !machine.base().ended => Step::EndMachine,
             (_, false) => Step::Remove,
             (false, true) => Step::ReleaseName,
             (true, true) => return None,

@@ -23,7 +23,7 @@ use rustc_hash::FxHashMap;
 use warren_cluster::transport::Envelope;
 use warren_cluster::{GroupId, NodeId};
 use warren_directory::directory::{Directory, LeaderEpoch};
-use warren_machines::queue::machine::{Effect, LogRef};
+use warren_machines::base::{Effect, LogRef};
 use warren_proto::queue::Resync;
 use warren_proto::record::{Events, SessionId};
 

@@ -13,18 +13,24 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Bound::{Excluded, Unbounded};
+use std::ops::Range;
 use std::sync::Arc;
 use std::task::Poll;
 
 use bytes::Bytes;
 use warren_cluster::NodeId;
-use warren_machines::queue::machine::{Effect, LogRef, QueueMachine, Stream};
+use warren_cluster::group::Error;
+use warren_machines::base::{BrowseFrom, BrowsedPart, Effect, LogRef, MessageMachine};
+use warren_machines::stream::{Stream, StreamMachine};
 use warren_model::amqp10::filter::Expressions;
 use warren_model::message;
 use warren_model::message::format::with_sections;
 use warren_proto::queue::reply::Kind as ReplyKind;
 use warren_proto::queue::{self, Attach, Resync};
-use warren_proto::record::{MessageTimes, SessionId};
+use warren_proto::record::{Command, MessageTimes, SessionId, system};
+
+use super::replica::QueueReplica;
+use super::{Driver, browse};
 
 /// How many bytes may be read per millisecond for all consumers together.
 const BYTES_PER_MS: usize = 512 << 10;
@@ -43,8 +49,13 @@ const DECODED_BYTES_MAX: usize = 4 << 20;
 const SKIPPED_MIN: u64 = if cfg!(test) { 10 } else { 1_000 };
 
 /// Read access to the log of the stream's group.
-pub(super) trait StreamLog {
-    fn machine(&self) -> &QueueMachine;
+pub trait StreamLog {
+    fn machine(&self) -> &dyn MessageMachine;
+
+    /// Only for a stream's driver.
+    fn stream(&self) -> &Stream {
+        &self.machine().expect::<StreamMachine>().stream
+    }
 
     /// Reads the log entry at `index`. Returns its time and its payload; `None` if the log does not contain it.
     fn entry(&mut self, index: u64) -> Option<(u64, Bytes)>;
@@ -188,24 +199,49 @@ const FILTERED: usize = 1;
 pub(super) struct Readers {
     readers: BTreeMap<Key, Reader>,
     lines: [Line; 2],
-    /// Whether the next call of [`Readers::work`] serves the readers with filter expressions too.
+    /// Whether the next call of [`Readers::deliver`] serves the readers with filter expressions too.
     has_filter_turn: bool,
     /// Cache of decoded entries; the most recently used one is last.
     decoded: VecDeque<Arc<DecodedEntry>>,
     /// The rate limiter's leaky bucket: bytes read, drained by [`BYTES_PER_MS`] per millisecond, as of `read_ms`.
     read: usize,
     read_ms: u64,
-    /// The stream's next offset at the last call of [`Readers::work`], to detect new messages.
+    /// The stream's next offset at the last call of [`Readers::deliver`], to detect new messages.
     known_next: u64,
 }
 
-impl Readers {
+impl Driver for Readers {
+    fn work(&mut self, replica: &mut QueueReplica, now_ms: u64) -> Result<bool, Error> {
+        if !replica.awaits_losses() {
+            let (mut log, outbox, term) = replica.log_and_outbox();
+            let stalled = outbox.stalled();
+            let is_stalled = |node| stalled.contains(&node);
+            self.deliver(&mut log, now_ms, is_stalled, |effect, payload| {
+                outbox.add_stream_delivery(effect, term, payload)
+            });
+            log.end()?;
+        }
+        Ok(false)
+    }
+
+    fn next_wake_ms(&self, _: &dyn MessageMachine, now_ms: u64) -> Option<u64> {
+        self.lines[PLAIN].continues.then_some(now_ms)
+    }
+
+    fn awaits_turn(&self) -> bool {
+        self.lines[FILTERED].continues
+    }
+
+    fn begin_turn(&mut self) {
+        (self.has_filter_turn, self.lines[FILTERED].continues) = (true, false);
+    }
+
     /// Applies a session's request: sets the position and credit of its readers.
-    pub(super) fn on_resync(&mut self, request: &Resync, machine: &QueueMachine) {
+    fn on_resync(&mut self, request: &Resync, machine: &dyn MessageMachine) {
         let session = request.session();
         for asked in &request.consumers {
             let Some(offset) = asked.offset else { continue };
-            let Some(attach) = machine.attached(session, asked.consumer) else {
+            let Some(attach) = machine.base().attached(session, asked.consumer) else {
                 continue;
             };
             let key = (session, asked.consumer);
@@ -245,7 +281,7 @@ impl Readers {
         }
         let attached = machine.stats().consumers;
         if self.readers.len() as u64 > attached {
-            self.readers.retain(|(session, consumer), _| machine.attached(*session, *consumer).is_some());
+            self.readers.retain(|(session, consumer), _| machine.base().attached(*session, *consumer).is_some());
         }
         for line in self.lines.iter_mut().filter(|line| line.last_consumers.len() > self.readers.len()) {
             line.last_consumers
@@ -253,41 +289,48 @@ impl Readers {
         }
     }
 
-    /// Removes all readers, because this replica no longer leads.
-    pub(super) fn clear(&mut self) {
-        *self = Self::default();
+    /// A stream does not know how many messages an entry had, so the leader counts those that are left.
+    fn count_losses(
+        &self,
+        replica: &mut QueueReplica,
+        lost: &[u64],
+        holes: &[(u64, Vec<Range<usize>>)],
+    ) -> Result<(), Error> {
+        let (mut log, ..) = replica.log_and_outbox();
+        let mut stream = log.stream().clone();
+        holes.iter().for_each(|(entry, holes)| stream.mark_holes(*entry, holes));
+        let counts = stream.count_missing(lost, |index| Some(log.entry_with_holes(index)?.1));
+        log.end()?;
+        counts.into_iter().for_each(|count| replica.submit(system(&Command::MessagesLost(count))));
+        Ok(())
     }
 
-    /// Clears the cache.
-    pub(super) fn clear_cache(&mut self) {
+    fn first_entry(&self, machine: &dyn MessageMachine, from: BrowseFrom) -> Option<u64> {
+        let found = machine.expect::<StreamMachine>().stream.entry_before(from.start(machine.numbers()));
+        found.map(|(index, _)| index)
+    }
+
+    fn browse(&self, log: &mut dyn StreamLog, from: BrowseFrom) -> BrowsedPart {
+        browse::stream(log, from)
+    }
+
+    fn release_memory(&mut self) {
         self.decoded = VecDeque::new();
     }
+}
 
-    /// Whether [`Readers::work`] should be called again at once.
-    pub(super) fn continues(&self) -> bool {
-        self.lines[PLAIN].continues
-    }
-
-    pub(super) fn awaits_filter_turn(&self) -> bool {
-        self.lines[FILTERED].continues
-    }
-
-    pub(super) fn begin_filter_turn(&mut self) {
-        (self.has_filter_turn, self.lines[FILTERED].continues) = (true, false);
-    }
-
+impl Readers {
     /// Reads messages for readers that have credit, within the limits of one turn. Passes each effect to `deliver` with
     /// the message's publish payload, or with empty bytes if it delivers no message. Skips sessions on nodes for which
     /// `is_stalled` returns true.
-    pub(super) fn work(
+    fn deliver(
         &mut self,
         log: &mut impl StreamLog,
         now_ms: u64,
         is_stalled: impl Fn(NodeId) -> bool,
         mut deliver: impl FnMut(Effect, Bytes),
     ) {
-        let Some(stream) = log.machine().stream() else { return };
-        let next = stream.next();
+        let next = log.stream().next();
         if next != self.known_next {
             self.known_next = next;
             for (key, reader) in self.readers.iter().filter(|(_, reader)| reader.may_read(next)) {
@@ -325,7 +368,7 @@ impl Readers {
                 stalled.push(key);
                 continue;
             }
-            let is_attached = log.machine().attached(key.0, key.1).is_some();
+            let is_attached = log.machine().base().attached(key.0, key.1).is_some();
             if let Some(granted) = self.readers.get_mut(&key).and_then(|reader| reader.finish_grant(next)) {
                 deliver(unsolicited_reply(key.0, ReplyKind::Granted(granted)), Bytes::new());
             }
@@ -372,9 +415,7 @@ impl Readers {
         // next turn.
         let mut sent = 0;
         while self.read < budget_end {
-            let Some(stream) = log.machine().stream() else {
-                return Poll::Ready(false);
-            };
+            let stream = log.stream();
             if !reader.may_read(stream.next()) {
                 return Poll::Ready(true);
             }
@@ -458,7 +499,7 @@ impl Readers {
             return Some(decoded);
         }
         let (time_ms, payload) = log.entry(index)?;
-        let spans = log.machine().stream()?.message_spans(index, &payload);
+        let spans = log.stream().message_spans(index, &payload);
         let decoded = Arc::new(DecodedEntry { index, time_ms, payload, spans });
         self.read += decoded.cost();
         self.decoded.push_back(decoded.clone());
@@ -475,15 +516,15 @@ impl Readers {
 
 /// The offset after the messages of the lost entry at `index`, which begin at `first`. If its chunk has further lost
 /// entries, the last of them is taken to have had all missing messages.
-pub(super) fn end_of_lost(log: &mut impl StreamLog, index: u64, first: u64) -> Option<u64> {
-    let stream = log.machine().stream()?;
+pub(super) fn end_of_lost(log: &mut dyn StreamLog, index: u64, first: u64) -> Option<u64> {
+    let stream = log.stream();
     let (rest, mut end) = stream.rest_of_chunk(index);
     if rest.iter().any(|later| stream.is_lost(*later)) {
         return Some(first);
     }
     for later in rest {
         let (_, payload) = log.entry(later)?;
-        end -= log.machine().stream()?.message_spans(later, &payload).len() as u64;
+        end -= log.stream().message_spans(later, &payload).len() as u64;
     }
     Some(end)
 }

@@ -17,18 +17,17 @@ use warren_directory::directory::{Directory, Inbound, LeaderEpoch, leader_is};
 use warren_directory::metadata::MetadataClient;
 use warren_directory::metrics::METRICS;
 use warren_directory::statistics::{QueueReport, Reporter};
+use warren_machines::base::{AnyMachine, Effect, LogRef, Losses, MessageMachine};
 use warren_machines::metadata::{Catalog, Queue};
-use warren_machines::queue::machine::{Config, Effect, LogRef, Losses, QueueMachine};
+use warren_machines::queue::Preview;
 use warren_proto::node::{ReplicaStatus, node_message::Kind};
 use warren_proto::queue;
 use warren_proto::record::{self, Command, batches, system};
 
 use self::backup::Backup;
-use self::early::EarlyDeliveries;
 use self::propose::Proposals;
 pub use self::reclaim::IDLE_LOG_BYTES_MAX;
 use self::reclaim::Reclaim;
-use super::Deadline;
 use super::credit::Credit;
 use super::dead_letters::{DeadLetterPublisher, MessageSource};
 use super::demand::DemandWatchers;
@@ -36,23 +35,23 @@ use super::ending::Ending;
 use super::outbox::Outbox;
 use super::pending::PendingBatches;
 use super::placement::{PlacementPlan, TransferReason};
-use super::readers::{Readers, StreamLog};
+use super::readers::StreamLog;
 use super::report::HeadTimestamp;
 use super::tail::Tail;
 use super::unreachable::UnreachableNodes;
 use super::utilisation::Utilisation;
+use super::{Deadline, Driver, MachineKind};
 
 mod backup;
 mod damage;
 mod describe;
-mod early;
+pub(super) mod early;
 mod members;
 mod propose;
 mod questions;
 mod reads;
 mod reclaim;
 mod sessions;
-mod store;
 
 /// How many resync requests are kept until this replica can answer them as the leader. A session repeats a request that
 /// is not answered.
@@ -64,14 +63,14 @@ pub struct QueueReplica {
     directory: Arc<Directory>,
     metadata: MetadataClient,
     io: Io,
-    shell: GroupShell<QueueMachine>,
+    shell: GroupShell<AnyMachine>,
     outputs: Vec<Output<Effect>>,
     outbox: Outbox,
     dead_letters: DeadLetterPublisher,
     pending: PendingBatches,
     credit: Credit,
-    /// The consumers of a stream, with their positions.
-    readers: Readers,
+    driver: Box<dyn Driver>,
+    new_driver: fn() -> Box<dyn Driver>,
     /// Resync requests that wait until this replica is the leader.
     pending_resyncs: Vec<queue::Resync>,
     role: Role,
@@ -79,7 +78,10 @@ pub struct QueueReplica {
     /// The version of the settings that this leader has last proposed.
     proposed_settings: u64,
     proposals: Proposals,
-    early: EarlyDeliveries,
+    /// A copy of the machine that runs ahead of the commit, if the driver keeps one.
+    preview: Option<Box<Preview>>,
+    /// Whether a leader transfer is about to begin.
+    is_leaving: bool,
     answers: reads::Answers,
     /// The replica that should become the first leader; `None` if the group is not new.
     first_leader: Option<NodeId>,
@@ -110,17 +112,13 @@ pub struct QueueReplica {
     ending: Ending,
     /// The operators' questions that wait for the disk, each with the index of the entry that it needs.
     questions: Vec<(u64, Inbound)>,
-    /// When this leader of an MQTT store has last asked for the deletion of queues.
-    deleted_ms: u64,
-    /// When this replica last became the leader.
-    elected_ms: u64,
-    rewrites: Option<Box<store::Rewrites>>,
 }
 
 impl QueueReplica {
     /// Opens the replica. [`QueueReplica::begin`] must be called next.
     pub fn open(
         queue: Arc<Queue>,
+        kind: MachineKind,
         directory: Arc<Directory>,
         metadata: MetadataClient,
         io: Io,
@@ -128,7 +126,7 @@ impl QueueReplica {
     ) -> Result<Self, Error> {
         let group = queue.group;
         let new = !io.is_stored(group)?;
-        let machine = QueueMachine::new(Config { bounds: directory.bounds(), ..super::declared(&queue) });
+        let machine = kind.new_machine(&queue, &directory);
         let catalog = metadata.view().catalog();
         let may_have_lost_log = may_have_lost_log(&catalog, &io, group);
         let reclaim = Reclaim::new(&options);
@@ -169,13 +167,15 @@ impl QueueReplica {
             dead_letters,
             pending: PendingBatches::default(),
             credit: Credit::default(),
-            readers: Readers::default(),
+            driver: (kind.driver)(),
+            new_driver: kind.driver,
             pending_resyncs: Vec::new(),
             role: Role::Follower,
             term: 0,
             proposed_settings: 0,
             proposals: Proposals::default(),
-            early: EarlyDeliveries::default(),
+            preview: None,
+            is_leaving: false,
             answers: reads::Answers::new(),
             first_leader,
             placement: PlacementPlan::default(),
@@ -195,9 +195,6 @@ impl QueueReplica {
             demand: DemandWatchers::default(),
             ending: Ending::default(),
             questions: Vec::new(),
-            deleted_ms: 0,
-            elected_ms: 0,
-            rewrites: None,
         })
     }
 
@@ -278,11 +275,11 @@ impl QueueReplica {
                     // The node may have missed this replica's leader announcement, and everything that was sent to it
                     // since.
                     let machine = self.shell.core().machine();
-                    if machine.sessions().any(|session| session.node == node) {
+                    if machine.base().sessions().any(|session| session.node == node) {
                         self.outbox.announce_to(node);
                     }
                     self.check_sessions(Some(node));
-                    self.repeat_handover()?;
+                    self.repeat_notices()?;
                     self.schedule_session_checks(now_ms);
                 }
             }
@@ -292,7 +289,7 @@ impl QueueReplica {
                 self.update_queue(queue);
                 self.propose_settings();
             }
-            Inbound::Describe { .. } | Inbound::Browse { .. } | Inbound::ListStore { .. } | Inbound::Backup { .. } => {
+            Inbound::Describe { .. } | Inbound::Browse { .. } | Inbound::Query { .. } | Inbound::Backup { .. } => {
                 self.ask(message, now_ms)?
             }
             Inbound::DeadLetterEvent(session, event) => self.dead_letters.on_event(session, *event, now_ms),
@@ -357,9 +354,8 @@ impl QueueReplica {
             return self.reclaim.due_ms().map(|due_ms| (None, Some(due_ms)));
         }
         let publishes = self.proposals.next_ms.map(|at_ms| at_ms.max(now_ms));
-        let dead_letters = self.dead_letters.next_tick_ms(self.shell.core().machine(), now_ms);
-        let has_reads = self.readers.continues() || self.outbox.is_pausing();
-        let reads = has_reads.then_some(now_ms);
+        let dead_letters = self.dead_letters.next_tick_ms(self.machine(), now_ms);
+        let reads = self.outbox.is_pausing().then_some(now_ms);
         let session_checks_ms = self.session_checks_ms.first().map(|at_ms| (*at_ms).max(now_ms));
         let check_ms =
             publishes
@@ -370,8 +366,7 @@ impl QueueReplica {
                 .chain(self.disconnected_timeout_ms().and_then(|disconnected_timeout_ms| {
                     self.unreachable_nodes.next_timeout_ms(disconnected_timeout_ms)
                 }))
-                .chain(self.early.next_check_ms())
-                .chain(self.next_deletion_ms())
+                .chain(self.driver.next_wake_ms(self.machine(), now_ms))
                 .chain(self.ending.next_check_ms())
                 .chain(self.placement.next_check_ms())
                 .chain(self.reporter.next_check_ms())
@@ -397,20 +392,22 @@ impl QueueReplica {
             self.check_sessions(None);
         }
         self.expire_cuts(now_ms);
-        self.delete_doomed(now_ms);
+        if self.role == Role::Leader {
+            self.with_driver(|driver, replica| driver.wake(replica, now_ms));
+        }
         self.dead_letters.tick(now_ms);
         self.reclaim.wake(self.shell.core_mut(), now_ms);
         self.drive(now_ms)
     }
 
-    /// Whether readers with filter expressions wait for [`QueueReplica::filter`].
+    /// Whether the driver's slow work waits for [`QueueReplica::filter`].
     pub(super) fn awaits_filter_turn(&self) -> bool {
-        self.readers.awaits_filter_turn()
+        self.driver.awaits_turn()
     }
 
-    /// Serves the readers with filter expressions for one turn.
+    /// Gives that work one turn.
     pub(super) fn filter(&mut self, now_ms: u64) -> Result<(), Error> {
-        self.readers.begin_filter_turn();
+        self.driver.begin_turn();
         self.drive(now_ms)
     }
 
@@ -424,19 +421,53 @@ impl QueueReplica {
 
     /// Frees memory that is only needed while the queue is active.
     pub fn release_memory(&mut self) {
-        self.readers.clear_cache();
+        self.driver.release_memory();
         self.credit.release_memory();
         self.shell.core_mut().release_memory();
     }
 
     /// Read access to the Raft group.
-    pub fn core(&self) -> &GroupCore<QueueMachine> {
+    pub fn core(&self) -> &GroupCore<AnyMachine> {
         self.shell.core()
     }
 
     /// The queue's metadata.
     pub fn queue(&self) -> &Arc<Queue> {
         &self.queue
+    }
+
+    /// The state after the last applied entry.
+    #[inline]
+    pub fn machine(&self) -> &dyn MessageMachine {
+        &**self.shell.core().machine()
+    }
+
+    pub fn metadata(&self) -> &MetadataClient {
+        &self.metadata
+    }
+
+    /// Has the leader propose a batch of system commands.
+    pub fn submit(&mut self, batch: Bytes) {
+        self.pending.push(batch);
+    }
+
+    /// A message's publish payload. `None` if it is being fetched: the driver then works again when it is there.
+    pub fn read(&mut self, at: LogRef) -> Result<Option<Bytes>, Error> {
+        let mut log = Log::of(&mut self.shell);
+        let Poll::Ready(payload) = log.poll(at) else { return Ok(None) };
+        log.end().map(|()| payload)
+    }
+
+    /// The log, the outbox, and the term.
+    pub(super) fn log_and_outbox(&mut self) -> (Log<'_>, &mut Outbox, u64) {
+        (Log::of(&mut self.shell), &mut self.outbox, self.term)
+    }
+
+    fn with_driver<T>(&mut self, act: impl FnOnce(&mut dyn Driver, &mut Self) -> T) -> T {
+        let mut driver = std::mem::replace(&mut self.driver, Box::new(()));
+        let result = act(&mut *driver, self);
+        self.driver = driver;
+        result
     }
 
     fn group(&self) -> GroupId {
@@ -451,13 +482,13 @@ impl QueueReplica {
         self.report_truncation();
         self.propose_and_perform(now_ms)?;
         // Each call sends only a limited number of dead letters, so that they do not hold up other work.
-        for batch in [self.send_dead_letters(now_ms)?, self.rewrite_messages()?].into_iter().flatten() {
+        if let Some(batch) = self.send_dead_letters(now_ms)? {
             self.pending.push(batch);
             self.propose_and_perform(now_ms)?;
         }
         while self.role == Role::Leader
             && let Some(end) = self.ending.advance(
-                (&self.queue, self.shell.core().machine()),
+                (&self.queue, &**self.shell.core().machine()),
                 self.outbox.has_announced_end(),
                 &self.metadata,
                 now_ms,
@@ -468,7 +499,7 @@ impl QueueReplica {
         }
         self.resume_questions(now_ms)?;
         self.reclaim.schedule(self.shell.core(), now_ms);
-        let has_waiting_messages = self.shell.core().machine().has_waiting_messages();
+        let has_waiting_messages = self.shell.core().machine().backlog() > 0;
         self.utilisation.note(has_waiting_messages, now_ms);
         if self.role == Role::Leader {
             self.is_level = true;
@@ -508,9 +539,11 @@ impl QueueReplica {
             self.outbox.credit = self.credit.per_session();
             if self.outputs.is_empty() {
                 self.send_deferred()?;
-                let has_request = self.deliver_early(now_ms)?;
+                let has_request = self.role == Role::Leader && {
+                    self.note_losses();
+                    self.with_driver(|driver, replica| driver.work(replica, now_ms))?
+                };
                 self.send_answers()?;
-                self.serve_readers(now_ms)?;
                 self.demand.tell(|| if self.role == Role::Leader { self.shell.core().machine().demand() } else { 0 });
                 let gone = self.outbox.flush();
                 if gone.is_empty() && !has_request {
@@ -536,19 +569,11 @@ impl QueueReplica {
         log.end()
     }
 
-    /// Delivers messages of a stream to consumers that have credit.
-    fn serve_readers(&mut self, now_ms: u64) -> Result<(), Error> {
-        if self.role != Role::Leader || self.awaits_losses() || self.shell.core().machine().stream().is_none() {
-            return Ok(());
-        }
-        let (outbox, term) = (&mut self.outbox, self.term);
-        let stalled = outbox.stalled();
-        let mut log = Log::of(&mut self.shell);
-        let is_stalled = |node| stalled.contains(&node);
-        self.readers.work(&mut log, now_ms, is_stalled, |effect, payload| {
-            outbox.add_stream_delivery(effect, term, payload);
-        });
-        log.end()
+    /// Repeats what sessions have yet to act on, because a peer link may have lost it.
+    fn repeat_notices(&mut self) -> Result<(), Error> {
+        let mut effects = Vec::new();
+        self.machine().repeat_notices(&mut effects);
+        effects.into_iter().try_for_each(|effect| self.effect(effect))
     }
 
     /// After a failed read, the remaining effects are dropped. The preview and the role still follow the group, because
@@ -559,7 +584,8 @@ impl QueueReplica {
             match output {
                 // The same poll has begun a repair, and the log cannot be read.
                 Output::Machine(_) if self.shell.core().is_repairing() => {}
-                Output::Machine(effect) if self.early.was_sent(&effect) || result.is_err() => {}
+                Output::Machine(effect)
+                    if self.preview.as_mut().is_some_and(|preview| preview.was_sent(&effect)) || result.is_err() => {}
                 Output::Machine(effect) => result = self.effect(effect),
                 Output::Role { role, term, leader } => {
                     let changed = self.role_changed(role, term, leader, now_ms);
@@ -583,14 +609,13 @@ impl QueueReplica {
         if std::mem::replace(&mut self.term, term) != term || role != Role::Leader {
             self.proposals = Proposals::default();
             self.credit = Credit::default();
-            self.early = EarlyDeliveries::default();
+            (self.driver, self.preview) = ((self.new_driver)(), None);
             self.answers.clear();
             self.backups.clear();
             self.ending = Ending::default();
         }
         if role != Role::Leader {
             self.dead_letters.stop();
-            self.readers.clear();
             self.outbox.stop_leading();
         }
         if (was == Role::Leader) != (role == Role::Leader) {
@@ -601,7 +626,6 @@ impl QueueReplica {
             Role::Leader => {
                 if was != Role::Leader {
                     tracing::debug!(queue = %self.queue.name, term, "became the leader");
-                    self.elected_ms = now_ms;
                     self.propose_losses()?;
                     // Applying the log again repeats the deliveries of messages that are long gone.
                     self.outbox.drop_unread(|_, _, at| !self.shell.core().machine().holds(at.index));
@@ -611,16 +635,13 @@ impl QueueReplica {
                     let mut effects = Vec::new();
                     self.shell.core().machine().entered_leader(&mut effects);
                     for request in std::mem::take(&mut self.pending_resyncs) {
-                        self.readers.on_resync(&request, self.shell.core().machine());
+                        self.driver.on_resync(&request, &**self.shell.core().machine());
                         self.shell.core().machine().resync(&request, &mut effects);
                     }
                     for effect in effects {
                         self.effect(effect)?;
                     }
-                    if self.shell.core().machine().has_lease() {
-                        // The first entry of this term ends the previous leader's lease, and starts the handover.
-                        self.pending.push(system(&Command::Tick));
-                    }
+                    self.with_driver(|driver, replica| driver.elected(replica, now_ms));
                     self.check_sessions(None);
                     self.schedule_session_checks(now_ms);
                     self.find_unreachable_nodes(now_ms);
@@ -661,7 +682,7 @@ impl QueueReplica {
     /// the machine ignores versions that it knows.
     fn propose_settings(&mut self) {
         let version = self.queue.configured;
-        let known = self.shell.core().machine().config_version().max(self.proposed_settings);
+        let known = self.shell.core().machine().base().config_version.max(self.proposed_settings);
         if self.role == Role::Leader && version > known && !self.queue.is_ended() {
             self.proposed_settings = version;
             let configure = super::config(&self.queue).to_proto(version);
@@ -692,7 +713,7 @@ impl QueueReplica {
             return self.on_read(session, &read, now_ms);
         }
         let machine = self.shell.core().machine();
-        if !self.credit.accept(&bytes, |session| machine.last_seq(session)) {
+        if !self.credit.accept(&bytes, |session| machine.base().last_seq(session)) {
             METRICS.resent_batches.inc();
             return;
         }
@@ -735,12 +756,12 @@ impl QueueReplica {
         }
         let mut effects = Vec::new();
         self.outbox.on_resync(&request);
-        self.readers.on_resync(&request, self.shell.core().machine());
+        self.driver.on_resync(&request, &**self.shell.core().machine());
         let machine = self.shell.core().machine();
         machine.resync(&request, &mut effects);
         let mut early = Vec::new();
-        if let Some(preview) = &self.early.preview {
-            preview.repeat(machine, request.session(), &mut early);
+        if let Some(preview) = &self.preview {
+            preview.repeat(machine.expect(), request.session(), &mut early);
         }
         let mut log = Log::of(&mut self.shell);
         for effect in effects {
@@ -752,13 +773,13 @@ impl QueueReplica {
 }
 
 /// Reads messages from the group's log. Keeps the first error.
-struct Log<'a> {
-    core: &'a mut GroupCore<QueueMachine>,
+pub(super) struct Log<'a> {
+    core: &'a mut GroupCore<AnyMachine>,
     failed: Option<Error>,
 }
 
 impl<'a> Log<'a> {
-    fn of(shell: &'a mut GroupShell<QueueMachine>) -> Self {
+    fn of(shell: &'a mut GroupShell<AnyMachine>) -> Self {
         Self { core: shell.core_mut(), failed: None }
     }
 
@@ -767,8 +788,8 @@ impl<'a> Log<'a> {
         if self.core.fetch(at.index) { Poll::Ready(self.read(at)) } else { Poll::Pending }
     }
 
-    fn entry_with_holes(&mut self, index: u64) -> Option<Payload> {
-        if self.core.is_repairing() || self.core.machine().stream().is_some_and(|stream| stream.is_lost(index)) {
+    pub(super) fn entry_with_holes(&mut self, index: u64) -> Option<Payload> {
+        if self.core.is_repairing() || self.core.machine().is_lost(index) {
             return None;
         }
         self.core.payload(index).unwrap_or_else(|error| {
@@ -777,14 +798,14 @@ impl<'a> Log<'a> {
         })
     }
 
-    fn end(self) -> Result<(), Error> {
+    pub(super) fn end(self) -> Result<(), Error> {
         self.failed.map_or(Ok(()), Err)
     }
 }
 
 impl MessageSource for Log<'_> {
-    fn machine(&self) -> &QueueMachine {
-        self.core.machine()
+    fn machine(&self) -> &dyn MessageMachine {
+        &**self.core.machine()
     }
 
     fn recovery_epoch(&self) -> u64 {
@@ -805,8 +826,8 @@ impl MessageSource for Log<'_> {
 }
 
 impl StreamLog for Log<'_> {
-    fn machine(&self) -> &QueueMachine {
-        self.core.machine()
+    fn machine(&self) -> &dyn MessageMachine {
+        &**self.core.machine()
     }
 
     fn fetch(&mut self, index: u64) -> bool {

@@ -5,7 +5,7 @@ use std::task::Poll;
 use bytes::Bytes;
 use warren_directory::directory::{Consumer, Replica};
 use warren_directory::statistics::{DeadLettered, Disk, Lengths, Messages, QueueGauges, QueueReport};
-use warren_machines::queue::machine::{LogRef, QueueMachine, Stats};
+use warren_machines::base::{LogRef, MessageMachine, Stats};
 use warren_model::message::timestamp;
 use warren_proto::record::Exit;
 
@@ -40,9 +40,9 @@ impl HeadTimestamp {
 }
 
 /// The part of a replica's description that comes from its state machine.
-pub(super) fn describe(machine: &QueueMachine, utilisation: f64) -> Replica {
+pub(super) fn describe(machine: &dyn MessageMachine, utilisation: f64) -> Replica {
     let stats = machine.stats();
-    let consumers = machine.consumers().map(|row| Consumer {
+    let consumers = machine.base().consumers().map(|row| Consumer {
         session: row.session,
         channel: row.attach.channel,
         tag: row.attach.tag.clone(),
@@ -85,10 +85,10 @@ pub(super) fn contents(stats: &Stats) -> (Lengths, QueueGauges) {
 
 /// Completes what a replica knows by itself with the statistics of its state machine. Of the message counters and
 /// gauges, `replica` has the deliveries to consumers of a stream, and its memory without the state machine.
-pub fn report(machine: &QueueMachine, replica: QueueReport) -> QueueReport {
+pub fn report(machine: &dyn MessageMachine, replica: QueueReport) -> QueueReport {
     let stats = machine.stats();
-    let (initial, local) = machine.local_totals();
-    let (totals, settings) = (&stats.totals, &machine.config().settings);
+    let (initial, local) = (&machine.base().initial_totals, &machine.base().local_totals);
+    let (totals, settings) = (&stats.totals, &machine.base().config.settings);
     let deliver_no_ack = local.delivered_no_ack;
     let delivered = totals.delivered - initial.delivered;
     let deliver = delivered - deliver_no_ack + replica.messages.deliver;

@@ -28,8 +28,8 @@ use warren_directory::metrics::METRICS;
 use warren_directory::statistics::{QueueReport, Reporter};
 use warren_machines::metadata::Queue;
 
-use super::Deadline;
 use super::replica::QueueReplica;
+use super::{Deadline, Kinds};
 
 /// A replica that crashes more often than this within [`CRASHES_WITHIN_MS`] stays down, whatever the reasons are.
 const CRASHES_MAX: usize = 3;
@@ -49,6 +49,7 @@ pub struct Environment {
     pub io: Io,
     /// Options of the Raft group.
     pub options: Options,
+    pub kinds: Kinds,
 }
 
 enum State {
@@ -128,9 +129,18 @@ impl SupervisedReplica {
 
     /// Opens the replica and starts it.
     pub fn begin(&mut self, now_ms: u64) -> Result<(), Error> {
-        let Environment { directory, metadata, io, options, .. } = self.environment.clone();
+        let Environment { directory, metadata, io, options, kinds, .. } = self.environment.clone();
         let queue = self.queue.clone();
-        match contain(|| QueueReplica::open(queue, directory, metadata, io, options)) {
+        let kind = match kinds.of(&queue) {
+            Ok(kind) => kind,
+            Err(reason) => {
+                tracing::error!(queue = %queue.resource(), reason, "the queue's replica on this node stays down, and its data stay");
+                self.crashes.push((now_ms, Crash { reason, entry: None }));
+                self.stop(false);
+                return Ok(());
+            }
+        };
+        match contain(|| QueueReplica::open(queue, kind, directory, metadata, io, options)) {
             Ok(replica) => {
                 let mut replica = Box::new(replica?);
                 if self.reports_head_timestamp {

@@ -6,7 +6,7 @@
 use std::collections::VecDeque;
 
 use bytes::Bytes;
-use warren_machines::queue::machine::{BrowsedMessage, BrowsedPart, MessageState};
+use warren_machines::base::{BrowsedMessage, BrowsedPart, MessageState};
 use warren_model::message::format;
 use warren_proto::record::{Stored, publishes};
 

@@ -17,17 +17,15 @@ use warren_directory::directory::{Details, Directory, Inbound, Replica};
 use warren_directory::metadata::MetadataClient;
 use warren_directory::metrics::METRICS;
 use warren_directory::statistics::{QueueReport, Reporter};
+use warren_machines::base::{AnyMachine, Effect, LogRef, MessageMachine};
 use warren_machines::metadata::{Change, Queue};
-use warren_machines::queue::machine::{Config, Effect, LogRef, QueueMachine};
 use warren_model::message::timestamp;
 use warren_proto::node::{SessionCheck, node_message::Kind};
 use warren_proto::record::{self, Command, SessionId, batches, split_batches, system};
 
 use self::deferred::Deferred;
 use self::entries::{Entries, payload_at};
-use self::inbox::Inbox;
 pub use self::pool::Pool;
-use super::browse::browse;
 use super::dead_letters::{DeadLetterPublisher, MessageSource};
 use super::demand::DemandWatchers;
 use super::ending::Ending;
@@ -38,30 +36,48 @@ use super::report::{HeadTimestamp, describe, report};
 use super::schedule::Deadline;
 use super::tail::Tail;
 use super::utilisation::Utilisation;
+use super::{MachineKind, browse};
 
 pub mod actor;
 mod deferred;
 mod entries;
-mod inbox;
 mod paging;
 mod pool;
 
 /// The Raft term in events to sessions. Always the same, because a transient queue has no elections.
 const TERM: u64 = 1;
 
+/// What passes the messages of an inbox on to the sessions of its node.
+pub trait FanOut {
+    /// Whether publishes have to wait. [`Inbound::PeerLinkWritable`] for this node follows when that may have changed.
+    fn is_busy(&self) -> bool;
+
+    /// Performs an effect of this entry. Returns what is left of it for the outbox.
+    fn perform(&mut self, effect: Effect, entry: &Bytes, now_ms: u64) -> Option<Effect>;
+
+    /// Works until this turn has cost enough.
+    fn work(&mut self);
+
+    /// Ends the turn. Returns answers for the outbox.
+    fn flush(&mut self, now_ms: u64) -> Vec<Effect>;
+
+    /// When [`FanOut::work`] and [`FanOut::flush`] have to be called even if nothing happens.
+    fn next_check_ms(&self) -> Option<u64>;
+}
+
 /// A queue on one node, without a Raft log.
 pub struct TransientQueue {
     queue: Arc<Queue>,
     directory: Arc<Directory>,
     metadata: MetadataClient,
-    machine: QueueMachine,
+    machine: AnyMachine,
     index: u64,
     time_ms: u64,
     entries: Entries,
     deferred: Deferred,
     /// The batches that wait because dead letters pile up.
     throttled: PendingBatches,
-    inbox: Option<Box<Inbox>>,
+    inbox: Option<Box<dyn FanOut>>,
     effects: Vec<Effect>,
     freed: Vec<u64>,
     outbox: Outbox,
@@ -78,18 +94,19 @@ impl TransientQueue {
     /// An empty queue.
     pub fn new(
         queue: Arc<Queue>,
+        kind: MachineKind,
         directory: Arc<Directory>,
         metadata: MetadataClient,
         pool: Arc<Pool>,
         now_ms: u64,
     ) -> Self {
-        let machine = QueueMachine::new(Config { bounds: directory.bounds(), ..super::declared(&queue) });
+        let machine = kind.new_machine(&queue, &directory);
         let outbox = Outbox::new(queue.group, directory.clone());
         let dead_letters = DeadLetterPublisher::new(queue.clone(), directory.clone(), metadata.view().clone());
         let reporter = Reporter::new(directory.statistics().clone());
         reporter.created(&queue);
         Self {
-            inbox: queue.is_inbox().then(|| Box::new(Inbox::new(queue.clone(), directory.clone(), metadata.clone()))),
+            inbox: kind.fan_out.map(|new| new(queue.clone(), directory.clone(), metadata.clone())),
             queue,
             directory,
             metadata,
@@ -141,7 +158,7 @@ impl TransientQueue {
             }
             Inbound::IncarnationEnded { node, incarnation } => {
                 let knows = |session: SessionId| session.node == node && session.incarnation <= incarnation;
-                if self.machine.sessions().any(knows) {
+                if self.machine.base().sessions().any(knows) {
                     self.apply(system(&Command::NodeDown { node, incarnation }), now_ms);
                 }
             }
@@ -155,8 +172,8 @@ impl TransientQueue {
             }
             Inbound::Configured(queue) => self.apply_settings(queue, now_ms),
             Inbound::Browse { from, answer } => {
-                let mut memory = Memory(&self.machine, &self.entries);
-                drop(answer.send(browse(&mut memory, from)));
+                let mut memory = Memory(&*self.machine, &self.entries);
+                drop(answer.send(browse::listed(&mut memory, from)));
                 self.entries.end_turn();
                 return;
             }
@@ -182,7 +199,7 @@ impl TransientQueue {
             | Inbound::NodeLeaving(_)
             | Inbound::Restart(_)
             | Inbound::Resume
-            | Inbound::ListStore { .. }
+            | Inbound::Query { .. }
             | Inbound::Backup { .. }
             | Inbound::Retire(_) => {}
         }
@@ -199,7 +216,7 @@ impl TransientQueue {
             self.deferred.next_retry_ms(),
             (!self.throttled.is_empty()).then(|| now_ms + self.throttled.throttle_ms()),
             self.ending.next_check_ms(),
-            self.dead_letters.next_tick_ms(&self.machine, now_ms),
+            self.dead_letters.next_tick_ms(&*self.machine, now_ms),
             self.reporter.next_check_ms(),
             self.inbox.as_ref().and_then(|inbox| inbox.next_check_ms()),
         ];
@@ -225,8 +242,8 @@ impl TransientQueue {
     }
 
     /// Read access to the state machine.
-    pub fn machine(&self) -> &QueueMachine {
-        &self.machine
+    pub fn machine(&self) -> &dyn MessageMachine {
+        &*self.machine
     }
 
     fn group(&self) -> GroupId {
@@ -235,7 +252,7 @@ impl TransientQueue {
 
     /// Applies a batch, unless it has to wait for the throttle or for the disk.
     fn accept(&mut self, bytes: Bytes, now_ms: u64) {
-        if self.throttled.is_empty() && !self.machine.throttles_publishes() {
+        if self.throttled.is_empty() && !self.machine.base().throttles_publishes() {
             self.apply_or_defer(bytes, now_ms);
         } else if !self.throttled.has_copy_of(&bytes) {
             self.throttled.push(bytes);
@@ -245,7 +262,9 @@ impl TransientQueue {
 
     fn apply_throttled(&mut self, now_ms: u64) {
         // One batch at a time, because each can make the dead letters too many.
-        while let Some(bytes) = self.throttled.take(0, self.machine.throttles_publishes().then_some(now_ms)).pop() {
+        while let Some(bytes) =
+            self.throttled.take(0, self.machine.base().throttles_publishes().then_some(now_ms)).pop()
+        {
             self.apply_or_defer(bytes, now_ms);
         }
         METRICS.throttled_proposals.inc_by((!self.throttled.is_empty()).into());
@@ -284,7 +303,7 @@ impl TransientQueue {
             self.entries.insert(self.index, self.time_ms, &bytes);
         }
         self.send(&bytes, now_ms);
-        self.utilisation.note(self.machine.has_waiting_messages(), self.time_ms);
+        self.utilisation.note(self.machine.backlog() > 0, self.time_ms);
         self.machine.take_freed(&mut self.freed);
     }
 
@@ -308,7 +327,7 @@ impl TransientQueue {
         if !self.throttled.is_empty() {
             self.apply_throttled(now_ms);
         }
-        let mut source = Memory(&self.machine, &self.entries);
+        let mut source = Memory(&*self.machine, &self.entries);
         let delivered = self.dead_letters.work(&mut source, now_ms);
         delivered.into_iter().for_each(|command| self.apply(command, now_ms));
         if self.outbox.can_send_deferred() {
@@ -329,7 +348,7 @@ impl TransientQueue {
             }
         }
         let is_announced = self.outbox.has_announced_end();
-        if let Some(end) = self.ending.advance((&self.queue, &self.machine), is_announced, &self.metadata, now_ms) {
+        if let Some(end) = self.ending.advance((&self.queue, &*self.machine), is_announced, &self.metadata, now_ms) {
             self.accept(end, now_ms);
             return self.flush(now_ms);
         }
@@ -351,7 +370,7 @@ impl TransientQueue {
             };
             replica.messages.deliver = self.outbox.stream_deliveries();
             replica.gauges.memory = size_of::<Self>() as u64 + self.entries.memory() as u64;
-            report(&self.machine, replica)
+            report(&*self.machine, replica)
         });
     }
 
@@ -365,7 +384,7 @@ impl TransientQueue {
         self.dead_letters.apply_settings(self.queue.clone());
         if self.queue.is_ended() {
             self.reporter.hurry();
-        } else if version > self.machine.config_version() {
+        } else if version > self.machine.base().config_version {
             let configure = super::config(&self.queue).to_proto(version);
             self.apply(system(&Command::Configure(configure)), now_ms);
         }
@@ -373,7 +392,7 @@ impl TransientQueue {
 
     fn check_sessions(&mut self, node: NodeId) {
         let mut asked: BTreeMap<u64, Vec<u64>> = BTreeMap::new();
-        for session in self.machine.sessions().filter(|session| session.node == node) {
+        for session in self.machine.base().sessions().filter(|session| session.node == node) {
             asked.entry(session.incarnation).or_default().push(session.id);
         }
         for (incarnation, ids) in asked {
@@ -390,7 +409,7 @@ impl TransientQueue {
             head_age_ms: stored_ms.map(|stored_ms| now_ms.saturating_sub(stored_ms)),
             head_timestamp: payload.as_ref().and_then(timestamp),
             cached: details.cached,
-            memory: details.memory + size_of::<Self>() as u64 + self.entries.memory() as u64,
+            memory: (self.machine.memory() + size_of::<Self>()) as u64 + self.entries.memory() as u64,
         }
     }
 
@@ -400,13 +419,13 @@ impl TransientQueue {
             node: self.directory.node(),
             role: "leader".to_owned(),
             details: in_detail.then(|| self.details(now_ms)),
-            ..describe(&self.machine, self.utilisation.share(now_ms))
+            ..describe(&*self.machine, self.utilisation.share(now_ms))
         }
     }
 }
 
 /// Whether a batch has to be deferred.
-fn must_wait(entries: &Entries, inbox: &Option<Box<Inbox>>, batch: &[u8]) -> bool {
+fn must_wait(entries: &Entries, inbox: &Option<Box<dyn FanOut>>, batch: &[u8]) -> bool {
     match inbox {
         Some(inbox) => inbox.is_busy() && record::peek(batch).1 > 0,
         None => entries.must_wait(batch),
@@ -414,10 +433,10 @@ fn must_wait(entries: &Entries, inbox: &Option<Box<Inbox>>, batch: &[u8]) -> boo
 }
 
 /// Read access to the queue's messages, for its dead letters.
-struct Memory<'a>(&'a QueueMachine, &'a Entries);
+struct Memory<'a>(&'a dyn MessageMachine, &'a Entries);
 
 impl MessageSource for Memory<'_> {
-    fn machine(&self) -> &QueueMachine {
+    fn machine(&self) -> &dyn MessageMachine {
         self.0
     }
 
@@ -431,7 +450,7 @@ impl MessageSource for Memory<'_> {
 }
 
 impl StreamLog for Memory<'_> {
-    fn machine(&self) -> &QueueMachine {
+    fn machine(&self) -> &dyn MessageMachine {
         self.0
     }
 

@@ -28,8 +28,9 @@ use super::metadata::{
 };
 use super::owner::{Owner, OwnerEvent, Start};
 use crate::queue::actor::QueueActor;
-use crate::queue::transient::Pool;
 use crate::queue::transient::actor::TransientActor;
+use crate::queue::transient::{Pool, TransientQueue};
+use crate::queue::{Kinds, supervisor};
 use crate::replicas::orphans::Orphans;
 
 const MAILBOX: usize = 4_096;
@@ -79,6 +80,7 @@ pub struct Environment {
     pub queue_options: Options,
     /// Where transient queues keep their messages.
     pub transient_pool: Pool,
+    pub kinds: Kinds,
     /// Becomes true once this incarnation is recorded as alive in the metadata.
     pub ready: watch::Sender<bool>,
     /// Whether this node is draining.
@@ -109,6 +111,7 @@ struct Starter {
     io: Io,
     options: Options,
     transient_pool: Arc<Pool>,
+    kinds: Kinds,
 }
 
 impl Start for Starter {
@@ -118,11 +121,15 @@ impl Start for Starter {
         if queue.is_transient() {
             let register = |actor: Addr<TransientActor>| register(Arc::new(actor.recipient()));
             let (pool, panics_on) = (self.transient_pool.clone(), self.options.panics_on.clone());
-            return TransientActor::start(&arbiter, queue, directory, client, pool, panics_on, register);
+            let kind = self.kinds.of(&queue).expect("only a node's own protocols declare its inboxes");
+            let open = move |queue, now_ms| TransientQueue::new(queue, kind, directory, client, pool, now_ms);
+            return TransientActor::start(&arbiter, queue, open, panics_on, register);
         }
-        let (io, options) = (self.io.clone(), self.options.clone());
+        let (io, options, kinds) = (self.io.clone(), self.options.clone(), self.kinds.clone());
+        let environment =
+            |mailbox| supervisor::Environment { directory, metadata: client, mailbox, io, options, kinds };
         let register = |actor: Addr<QueueActor>| register(Arc::new(actor.recipient()));
-        QueueActor::start(&arbiter, queue, directory, client, io, options, register);
+        QueueActor::start(&arbiter, queue, environment, register);
     }
 }
 
@@ -186,6 +193,7 @@ impl ReplicasActor {
                 io: env.io.clone(),
                 options: env.queue_options,
                 transient_pool: Arc::new(env.transient_pool),
+                kinds: env.kinds,
             };
             let notices = Arc::new(ctx.address().recipient());
             Self {

@@ -761,7 +761,7 @@ impl MetadataReplica {
             | Inbound::Tail { .. }
             | Inbound::DeadLetterEvent(..)
             | Inbound::WatchDemand(_)
-            | Inbound::ListStore { .. }
+            | Inbound::Query { .. }
             | Inbound::Backup { .. }
             | Inbound::Resync(_)
             | Inbound::IncarnationEnded { .. }

@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use warren_directory::statistics::ClientGauges;
 use warren_machines::auth::Principal;
+use warren_machines::client::ChannelId;
 use warren_machines::metadata::{Kind, Queue};
-use warren_machines::queue::client::ChannelId;
 use warren_model::amqp10::message::Incoming;
 use warren_model::message::Invalid;
 use warren_model::message::format::Head;
@@ -417,8 +417,8 @@ mod tests {
     use warren_directory::budget::NodeMemory;
     use warren_directory::directory::{NotSent, SessionEvent};
     use warren_machines::auth::{BackendKind, Denial, Remote, Rights};
+    use warren_machines::client::RequestKind;
     use warren_machines::metadata::{AddUser, Bootstrap, Change, MetadataMachine, Request, View};
-    use warren_machines::queue::client::RequestKind;
     use warren_proto::machine::{Machine as _, Meta};
     use warren_proto::queue::Resync;
     use warren_proto::record::{Command, Events, SessionId};

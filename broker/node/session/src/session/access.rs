@@ -38,7 +38,7 @@ pub(super) struct Permissions {
     pub(super) is_current: bool,
     /// A local user's permissions for topic exchanges; `None`: every routing key is allowed.
     topics: Option<Arc<TopicPermissions>>,
-    /// An MQTT client's id, and `topics` with it filled in if they depend on it.
+    /// The client's id, and `topics` with it filled in if they depend on it.
     pub(super) client_id: Option<ClientId>,
     own_topics: Option<Box<TopicPermissions>>,
     /// Recent successful checks of queues and exchanges, to save matching regular expressions or scopes again.

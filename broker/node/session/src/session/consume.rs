@@ -6,9 +6,9 @@ use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use warren_machines::auth::Question;
+use warren_machines::base::UNWRITTEN_BYTES_MAX;
+use warren_machines::client::{ChannelId, RequestKind};
 use warren_machines::metadata::{Access, Kind, Queue};
-use warren_machines::queue::client::{ChannelId, RequestKind};
-use warren_machines::queue::machine::UNWRITTEN_BYTES_MAX;
 use warren_model::amqp10::filter;
 use warren_model::types::Table;
 use warren_proto::queue;

@@ -9,7 +9,7 @@
 use std::collections::VecDeque;
 
 use bytes::{Bytes, BytesMut};
-use warren_machines::queue::client::ChannelId;
+use warren_machines::client::ChannelId;
 use warren_proto::record::{Publish, Stored};
 
 use super::publish::Targets;

@@ -21,27 +21,16 @@ pub struct Details {
     /// What an AMQP 1.0 client calls itself.
     pub container_id: String,
     pub channels: Vec<ChannelInfo>,
-    pub mqtt: Option<Box<MqttInfo>>,
+    pub device: Option<Box<DeviceInfo>>,
 }
 
-/// What only an MQTT connection has.
+/// What a connection without channels of its own tells operators instead.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub struct MqttInfo {
-    pub client_id: String,
-    /// The client's Clean Start, or Clean Session.
-    pub clean_start: bool,
+pub struct DeviceInfo {
     pub keep_alive_s: u16,
-    /// How long the session outlives the connection.
-    pub session_expiry_s: u32,
-    pub has_will: bool,
-    pub exchange: String,
-    /// The most deliveries that the client may have unacknowledged.
-    pub prefetch: u16,
-    /// The client's publishes that have no acknowledgement yet.
-    pub unconfirmed: u64,
-    /// The deliveries that the client has not acknowledged.
-    pub unacknowledged: u64,
-    /// Each filter, with its highest QoS.
+    /// Further columns of its row in listings.
+    pub columns: serde_json::Map<String, serde_json::Value>,
+    /// Each filter, with its quality of service.
     pub subscriptions: Vec<(String, u8)>,
 }
 
@@ -78,8 +67,8 @@ pub struct ConnectionInfo {
     pub protocol_version: String,
     /// Empty unless the client speaks AMQP 1.0.
     pub container_id: String,
-    /// `None` unless the client speaks MQTT.
-    pub mqtt: Option<Box<MqttInfo>>,
+    /// `None` if its protocol has channels.
+    pub device: Option<Box<DeviceInfo>>,
     /// The SASL mechanism that was used.
     pub auth_mechanism: String,
     /// The result of the TLS handshake; `None` without TLS.
@@ -206,8 +195,11 @@ impl Session {
             container_id: details.container_id,
             auth_mechanism: self.login.mechanism.to_owned(),
             tls: self.login.tls.clone(),
-            timeout_s: details.mqtt.as_ref().map_or((self.io.heartbeat_ms / 1_000) as u16, |mqtt| mqtt.keep_alive_s),
-            mqtt: details.mqtt,
+            timeout_s: details
+                .device
+                .as_ref()
+                .map_or((self.io.heartbeat_ms / 1_000) as u16, |device| device.keep_alive_s),
+            device: details.device,
             frame_max: details.frame_max,
             channel_max: details.channel_max,
             client_properties: self.login.client_properties.unpack(),

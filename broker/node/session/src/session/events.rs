@@ -7,10 +7,9 @@ use bytes::Bytes;
 use warren_directory::directory::{Deleted, Round, SessionEvent};
 use warren_directory::metrics::METRICS;
 use warren_machines::auth::{Denial, Principal};
+use warren_machines::base::COPIES;
+use warren_machines::client::{Accepted, ChannelId, QueueNotice, RequestKind};
 use warren_machines::metadata::Outcome;
-use warren_machines::queue::client::{Accepted, ChannelId, QueueNotice, RequestKind};
-use warren_machines::queue::machine::store::LOOKUP;
-use warren_proto::mqtt;
 use warren_proto::queue::reply::Kind as Reply;
 use warren_proto::record::{Delivery, Events, Outcome as Settlement, Stored};
 
@@ -52,12 +51,14 @@ pub enum Event {
     Granted(ChannelId, u32, u64),
     /// Whether this consumer with link credit is a quorum queue's single active consumer. A state may be repeated.
     Active(ChannelId, u32, bool),
-    /// The answer to the [order](Session::order) with this number. That to a lookup comes with its publish payloads.
-    Replied(ChannelId, u8, Box<Result<(mqtt::answer::Kind, Vec<Bytes>), Refusal>>),
+    /// The answer to the [call](Session::call) with this number.
+    Replied(ChannelId, u8, Box<Result<Reply, Refusal>>),
+    /// A protocol's machine sends copies of messages, before the answer that they belong to.
+    Copies(Vec<Delivery>),
     /// The inbox has the messages at these positions for the client. The protocol must not keep the round.
     Round(Arc<Round>, Vec<u32>),
-    /// Another connection wants the client id. The protocol must end this one.
-    Ousted,
+    /// A protocol's machine tells the session something that it has not asked for.
+    Told(Bytes),
     /// The alarm that has [blocked](Session::block) the client is over.
     Unblocked,
     /// The protocol must send a heartbeat.
@@ -177,9 +178,8 @@ impl Session {
             METRICS.confirm.observe(Duration::from_millis(waited_ms));
         }
         client.apply(&events, self.now_ms, &mut self.notices);
-        if events.deliveries.first().is_some_and(|delivery| delivery.consumer == LOOKUP) {
-            let page = self.page.get_or_insert_default();
-            events.deliveries.drain(..).for_each(|delivery| page.add(&delivery));
+        if events.deliveries.first().is_some_and(|delivery| delivery.consumer == COPIES) {
+            self.events.push_back(Event::Copies(std::mem::take(&mut events.deliveries)));
         }
         for (_, reply) in &events.replies {
             if matches!(&reply.kind, Some(Reply::Cancelled(cancelled)) if cancelled.queue_ended) {
@@ -316,16 +316,20 @@ impl Session {
             QueueNotice::Forgotten => {
                 self.fail(Refusal::new(Reason::Forced, "the node was cut off from a queue's leader"))
             }
-            QueueNotice::Ousted => return Some(Event::Ousted),
-            QueueNotice::Reply(channel, RequestKind::Mqtt(number), Reply::Mqtt(answer)) => {
-                return Some(self.replied(channel, number, Some(&answer)));
+            QueueNotice::Told(notice) => return Some(Event::Told(notice)),
+            QueueNotice::Reply(channel, RequestKind::Call(number), reply) => {
+                return Some(Event::Replied(channel, number, Box::new(Ok(reply))));
             }
             QueueNotice::Reply(channel, asked, _)
             | QueueNotice::Ended(channel, asked)
             | QueueNotice::Crashed(channel, asked)
             | QueueNotice::TimedOut(channel, asked) => match asked {
                 RequestKind::Use => {}
-                RequestKind::Mqtt(number) => return Some(self.replied(channel, number, None)),
+                RequestKind::Call(number) => {
+                    let refusal =
+                        Refusal::new(Reason::InternalError, "a queue or the sessions' store has no available leader");
+                    return Some(Event::Replied(channel, number, Box::new(Err(refusal))));
+                }
                 _ => self.resume(channel, |session, operation| session.on_queue_notice(channel, operation, &notice)),
             },
         }

@@ -15,8 +15,8 @@
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 
+use warren_machines::client::{ChannelId, QueueNotice, RequestKind};
 use warren_machines::metadata::{Bind, Destination, Queue};
-use warren_machines::queue::client::{ChannelId, QueueNotice, RequestKind};
 use warren_model::exchange::{RoutingInput, Work};
 use warren_model::message::{Message, expiration_ms};
 use warren_proto::queue::{self, reply::Kind as Reply};

@@ -17,7 +17,7 @@ pub enum Hold {
     AuthBackend,
     /// It does not read what it is sent.
     UnreadOutput,
-    /// It has sent much on channels that wait for an answer, or an MQTT packet behind one that waits.
+    /// It has sent much on channels that wait for an answer, or a packet behind one that waits.
     WaitingChannel,
     /// Its direct replies are still on their way.
     DirectReplies,

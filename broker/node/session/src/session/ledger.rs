@@ -6,8 +6,8 @@ use std::collections::BTreeSet;
 use rustc_hash::FxHashMap;
 use warren_directory::direct_reply::AcceptedReply;
 use warren_directory::statistics::{ChannelTally, ClientGauges};
+use warren_machines::client::ChannelId;
 use warren_machines::metadata::Kind;
-use warren_machines::queue::client::ChannelId;
 use warren_model::message::content::Content;
 use warren_model::output::Output;
 use warren_proto::record::{Delivery, NumberRange, Outcome};
@@ -192,7 +192,7 @@ impl Session {
             && confirms.is_ready()
         {
             if self.permissions.client_id.is_some() {
-                // MQTT routes a retained message after its confirm, which needs all bindings so far.
+                // A protocol may route a message after its store has confirmed it, which needs all bindings so far.
                 self.io.required = self.view.required();
             }
             tally.confirm(&mut self.tally, confirms.acked(), confirms.lowest());

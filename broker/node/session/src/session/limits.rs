@@ -2,6 +2,7 @@
 //!
 //! `budget.rs` adds up all connections of the node, and `files.rs` divides its file descriptors.
 
+use std::any::Any;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
@@ -10,7 +11,6 @@ use warren_directory::budget::NodeMemory;
 use warren_machines::auth::{CertName, Credentials, Mechanism};
 use warren_machines::metadata::arguments::LeaderLocator;
 use warren_machines::metadata::{Kind, QueueRules};
-use warren_machines::mqtt_settings as mqtt;
 use warren_model::message::interceptors::Interceptors;
 
 use super::trace::Traces;
@@ -164,7 +164,8 @@ pub struct Limits {
     pub node_name: String,
     /// The virtual hosts for which the firehose is on.
     pub traces: Traces,
-    pub mqtt: mqtt::Settings,
+    /// The settings that only the port's protocol knows.
+    pub protocol: Option<Arc<dyn Any + Send + Sync>>,
     /// For tests: a connection panics if connection.update-secret has this secret.
     pub panics_on: Option<String>,
 }
@@ -219,7 +220,7 @@ impl Default for Limits {
             node_name: "warren".to_owned(),
             traces: Traces::default(),
             mechanisms: Mechanism::ALL.to_vec(),
-            mqtt: mqtt::Settings::default(),
+            protocol: None,
             panics_on: None,
         }
     }

@@ -6,8 +6,8 @@ use bytes::Bytes;
 use warren_machines::auth::{
     Claim, Credentials, Identity, Mechanism, Password, Principal, Question, Rights, may_connect_from,
 };
+use warren_machines::client::ChannelId;
 use warren_machines::metadata;
-use warren_machines::queue::client::ChannelId;
 use warren_model::name::UserName;
 use warren_model::types::Table;
 use warren_model::types::table::{PackedTable, VALUES_MAX};

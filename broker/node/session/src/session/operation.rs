@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
+use warren_machines::client::{ChannelId, QueueNotice};
 use warren_machines::metadata::{self, Change, DeclareQueue, Kind, Outcome, Queue, Resource};
-use warren_machines::queue::client::{ChannelId, QueueNotice};
 use warren_model::name::QueueName;
 use warren_proto::queue::reply::Kind as Reply;
 

@@ -16,7 +16,7 @@
 
 use std::collections::BTreeMap;
 
-use warren_machines::queue::client::ChannelId;
+use warren_machines::client::ChannelId;
 
 use super::ledger::Ledger;
 use super::{DONE, Operation, Session, Step};

@@ -71,7 +71,7 @@ pub trait Protocol: std::any::Any {
 }
 
 /// A protocol that a port serves.
-#[derive(Debug)]
+#[derive(Clone, Copy, Debug)]
 pub struct Offer {
     pub name: &'static Name,
     /// What the first bytes of its clients begin with.

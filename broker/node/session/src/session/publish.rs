@@ -8,8 +8,8 @@ use prost::Message as _;
 use warren_directory::direct_reply::Token;
 use warren_directory::statistics::RoutingOutcome;
 use warren_machines::auth::{Question, Rights};
+use warren_machines::client::{ChannelId, NackCause};
 use warren_machines::metadata::{self, Access, Queue, Resource, Unroutable};
-use warren_machines::queue::client::{ChannelId, NackCause};
 use warren_model::exchange::{RoutingInput, Work};
 use warren_model::message::format::Head;
 use warren_proto::queue::Annotations;
@@ -208,7 +208,7 @@ impl Session {
             return routed;
         }
         match self.check_current() {
-            // An MQTT client repeats what has had no answer when its connection ends. No later message may pass that.
+            // A client with an id repeats what has had no answer when its connection ends. No later message may pass that.
             Err(refusal) if refusal.reason == Reason::Undecided || self.permissions.client_id.is_some() => Err(refusal),
             _ => Ok(Targets {
                 groups: [].into(),

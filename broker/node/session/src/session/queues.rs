@@ -7,7 +7,7 @@ use std::sync::Arc;
 use rustc_hash::FxHashMap;
 use warren_directory::budget::HeldMemory;
 use warren_directory::directory::NotSent;
-use warren_machines::queue::client::{QueueClient, QueueNotice, Share};
+use warren_machines::client::{QueueClient, QueueNotice, Share};
 use warren_proto::queue::Resync;
 use warren_proto::record::{self, Delivery, Events, Outcome, Publish, SessionId};
 

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use bytes::BytesMut;
 use warren_directory::direct_reply::{CountGuard, QUEUE, Registration, Reply, Token, is_reply_name};
-use warren_machines::queue::client::ChannelId;
+use warren_machines::client::ChannelId;
 use warren_model::name::QueueName;
 use warren_model::types::PropertySummary;
 use warren_proto::record::Publish;

@@ -1,7 +1,7 @@
 //! What a channel can ask of its session, and the answers.
 
+use warren_machines::client::ChannelId;
 use warren_machines::metadata::{Change, Destination};
-use warren_machines::queue::client::ChannelId;
 use warren_model::name::QueueName;
 use warren_model::types::Table;
 use warren_proto::queue::Delete;
@@ -34,12 +34,12 @@ pub enum Request<'a> {
     DeleteTemporary(&'a str),
     /// Is answered when the catalog has all changes that were complete before, on any node.
     Barrier,
-    /// Declares the virtual host's MQTT store.
-    DeclareStore,
-    /// Declares this node's [inbox](Session::inbox).
-    DeclareInbox,
-    /// Deletes the queue with this group id, which the MQTT store has doomed.
-    DeleteDoomed(u64),
+    /// Declares the virtual host's store with this name.
+    DeclareStore(&'a str),
+    /// Declares this node's [inbox](Session::inbox) with the machine of this name.
+    DeclareInbox(&'a str),
+    /// Deletes the queue with this group id, which a protocol's store has given up.
+    DeleteGroup(u64),
     /// Deletes a queue's ready messages.
     Purge(&'a str),
     /// Gets one message, if there is one. It arrives as [`Parcel::Got`](super::Parcel::Got), in place of an answer.
@@ -96,9 +96,9 @@ impl Session {
             Request::DeclareTemporary => self.declare_temporary(channel),
             Request::DeleteTemporary(name) => self.delete_temporary(channel, name),
             Request::Barrier => self.change(channel, Change::NoOp, Operation::Change),
-            Request::DeclareStore => self.declare_store(channel),
-            Request::DeclareInbox => self.declare_inbox(channel),
-            Request::DeleteDoomed(group) => self.change(channel, Change::DeleteQueue { group }, Operation::Change),
+            Request::DeclareStore(name) => self.declare_store(channel, name),
+            Request::DeclareInbox(machine) => self.declare_inbox(channel, machine),
+            Request::DeleteGroup(group) => self.change(channel, Change::DeleteQueue { group }, Operation::Change),
             Request::Purge(name) => self.purge(channel, name),
             Request::Get { queue, no_ack } => self.get(channel, queue, no_ack),
             Request::Cancel(consumer) => self.cancel(consumer),

@@ -3,9 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+use warren_machines::base::Modified;
+use warren_machines::client::{BATCH_BYTES_MAX, ChannelId};
 use warren_machines::metadata::Kind;
-use warren_machines::queue::client::{BATCH_BYTES_MAX, ChannelId};
-use warren_machines::queue::machine::Modified;
 use warren_proto::queue::Modify;
 use warren_proto::record::Outcome;
 

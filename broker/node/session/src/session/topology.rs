@@ -8,12 +8,12 @@ use std::sync::Arc;
 
 use warren_directory::direct_reply::{QUEUE, is_reply_name};
 use warren_machines::auth::Question;
+use warren_machines::client::{ChannelId, RequestKind};
 use warren_machines::metadata::{
     Access, Bind, Change, DeclareExchange, DeclareQueue, DeleteExchange, Destination, NodeIncarnation, Placement,
     Queue, check_exchange_name, check_new_queue, check_queue_name, check_server_named, fill_in_type,
     place_hidden_queue, place_replicas,
 };
-use warren_machines::queue::client::{ChannelId, RequestKind};
 use warren_model::exchange::Kind;
 use warren_model::name::{ExchangeName, QueueName, RoutingKey};
 use warren_model::types::table::VALUES_MAX;

@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, PoisonError, RwLock};
 
 use bytes::Bytes;
-use warren_machines::queue::client::ChannelId;
+use warren_machines::client::ChannelId;
 use warren_model::exchange::RoutingInput;
 use warren_model::message::{CONVERTED_LEN_MAX, Message, format};
 use warren_model::name::VhostName;

@@ -13,7 +13,7 @@
 
 use std::collections::BTreeSet;
 
-use warren_machines::queue::client::ChannelId;
+use warren_machines::client::ChannelId;
 use warren_model::message::Copies;
 use warren_proto::record::{NumberRange, Outcome};
 

@@ -10,8 +10,8 @@
 
 use warren_directory::metadata::LAG_POLL_MS;
 use warren_machines::auth::Denial;
+use warren_machines::client::ChannelId;
 use warren_machines::metadata::{DeclareExchange, DeclareQueue, Destination};
-use warren_machines::queue::client::ChannelId;
 use warren_model::types::Table;
 use warren_proto::queue::Delete;
 

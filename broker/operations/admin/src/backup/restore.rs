@@ -9,8 +9,8 @@ use prost::Message as _;
 use serde_json::Value;
 use warren_admin_api::{Cause, PreparedRow, RestoreCall};
 use warren_cluster::transport::AdminAnswer;
+use warren_machines::client::BATCH_BYTES_MAX;
 use warren_machines::metadata::{Catalog, Change, Queue, place_hidden_queue};
-use warren_machines::queue::client::BATCH_BYTES_MAX;
 use warren_proto::backup::{self, Header, Part, Record, Role, record::Kind};
 use warren_proto::record::{BatchWriter, Command, SessionId};
 
@@ -62,7 +62,12 @@ impl Admin {
         for store in selected.iter().flatten().filter(|queue| queue.role() == Role::Store) {
             let (members, size): (Vec<_>, _) = (self.nodes().into_keys().collect(), self.info.reconciler.group_size);
             let placement = place_hidden_queue(&self.view.catalog(), self.directory.node(), &members, size);
-            self.submit(Change::DeclareStore { vhost: store.vhost.as_str().into(), placement }).await?;
+            self.submit(Change::DeclareStore {
+                vhost: store.vhost.as_str().into(),
+                name: store.name.as_str().into(),
+                placement,
+            })
+            .await?;
         }
 
         let catalog = self.view.catalog();
@@ -89,7 +94,10 @@ impl Admin {
                 Role::Stream | Role::Queue => catalog.queue(&queue.vhost, &queue.name).is_some(),
                 Role::Delays | Role::History => catalog.exchange(&queue.vhost, &queue.name).is_some(),
                 // Devices return by themselves, and a store keeps what they have stored.
-                Role::Store => continue,
+                Role::Store => match self.info.protocols.kinds.named(&queue.name) {
+                    Ok(_) => continue,
+                    Err(reason) => return Err(unchanged(&format!("{queue} cannot be restored: {reason}"))),
+                },
             };
             match find(catalog, queue) {
                 Some(found) => existing.push((found.group, queue)),
@@ -134,11 +142,10 @@ impl Admin {
                 batches.push(std::mem::replace(&mut batch, next));
             }
             let mut state = message.state.clone().unwrap_or_default();
-            if let Some(session) = &mut state.session {
-                // The queues have new group ids here.
-                let group = |name: &str| Some(self.view.queue(&queue.vhost, name)?.group);
-                session.holds.retain_mut(|hold| group(&hold.queue).map(|group| hold.group = group).is_some());
-            }
+            // The queues have new group ids here.
+            state
+                .queues
+                .retain(|name, group| self.view.queue(&queue.vhost, name).map(|it| *group = it.group).is_some());
             // A delayed message keeps its due time.
             state.renews_expiry = call.keeps_expired && !queue.is_delay();
             (state.source, state.number) = (call.id, number);
@@ -197,7 +204,7 @@ fn find<'a>(catalog: &'a Catalog, queue: &backup::Queue) -> Option<&'a Arc<Queue
     let found = match queue.role() {
         Role::Stream | Role::Queue => catalog.queue(&queue.vhost, &queue.name),
         Role::Delays | Role::History => catalog.queue_by_group(catalog.exchange(&queue.vhost, &queue.name)?.id),
-        Role::Store => catalog.store(&queue.vhost),
+        Role::Store => catalog.store(&queue.vhost, &queue.name),
     };
     found.filter(|found| found.durable && role(found) == queue.role())
 }

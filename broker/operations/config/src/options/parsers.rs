@@ -11,19 +11,19 @@ use super::Opt;
 use crate::sources::Value;
 use crate::values::{Address, check_name, size, watermark};
 
-pub(crate) fn switch() -> Opt<bool> {
+pub fn switch() -> Opt<bool> {
     Opt::new("true|false", Value::boolean)
 }
 
-pub(crate) fn number<T: TryFrom<i64>>(shape: &str, range: RangeInclusive<i64>) -> Opt<T> {
+pub fn number<T: TryFrom<i64>>(shape: &str, range: RangeInclusive<i64>) -> Opt<T> {
     within(shape, range, Value::integer)
 }
 
-pub(crate) fn count<T: TryFrom<i64>>() -> Opt<T> {
+pub fn count<T: TryFrom<i64>>() -> Opt<T> {
     number("N", 0..=1_000_000_000)
 }
 
-pub(crate) fn bytes<T: TryFrom<i64>>(range: RangeInclusive<i64>) -> Opt<T> {
+pub fn bytes<T: TryFrom<i64>>(range: RangeInclusive<i64>) -> Opt<T> {
     within("SIZE", range, |value| size(&value.loose_text()?).map(u64::cast_signed))
 }
 
@@ -36,11 +36,11 @@ fn within<T: TryFrom<i64>>(shape: &str, range: RangeInclusive<i64>, read: fn(&Va
     Opt { range, ..Opt::new(shape, parse) }
 }
 
-pub(crate) fn memory() -> Opt<Watermark> {
+pub fn memory() -> Opt<Watermark> {
     Opt::new("PART|SIZE", |value| watermark(&value.loose_text()?))
 }
 
-pub(crate) fn one_of<T: Copy + Sync>(choices: &'static [(&str, T)]) -> Opt<T> {
+pub fn one_of<T: Copy + Sync>(choices: &'static [(&str, T)]) -> Opt<T> {
     let words: Vec<&str> = choices.iter().map(|(word, _)| *word).collect();
     let (last, others) = words.split_last().expect("there are choices");
     let reason = format!("must be {} or {last}", others.join(", "));
@@ -50,24 +50,24 @@ pub(crate) fn one_of<T: Copy + Sync>(choices: &'static [(&str, T)]) -> Opt<T> {
     })
 }
 
-pub(crate) fn text<T: From<String>>(shape: &str) -> Opt<T> {
+pub fn text<T: From<String>>(shape: &str) -> Opt<T> {
     Opt::new(shape, |value| Ok(value.text()?.to_owned().into()))
 }
 
 /// An empty text means `None`.
-pub(crate) fn optional<T: From<String>>(shape: &str) -> Opt<Option<T>> {
+pub fn optional<T: From<String>>(shape: &str) -> Opt<Option<T>> {
     Opt::new(shape, |value| value.text().map(|text| (!text.is_empty()).then(|| text.to_owned().into())))
 }
 
-pub(crate) fn non_empty<T: From<String>>(shape: &str) -> Opt<T> {
+pub fn non_empty<T: From<String>>(shape: &str) -> Opt<T> {
     checked(shape, |_| Ok(()))
 }
 
-pub(crate) fn name() -> Opt<String> {
+pub fn name() -> Opt<String> {
     checked("NAME", check_name)
 }
 
-pub(crate) fn directives() -> Opt<String> {
+pub fn directives() -> Opt<String> {
     checked("DIRECTIVES", |text| EnvFilter::try_new(text).map(drop).map_err(|error| error.to_string()))
 }
 
@@ -78,7 +78,7 @@ fn checked<T: From<String>>(shape: &str, check: fn(&str) -> Result<(), String>) 
     })
 }
 
-pub(crate) fn pattern() -> Opt<String> {
+pub fn pattern() -> Opt<String> {
     Opt::new("REGEX", |value| match value.text()? {
         text if Permission::new(text, "", "").check().is_ok() => Ok(text.to_owned()),
         _ => Err("must be a regular expression".into()),
@@ -86,36 +86,36 @@ pub(crate) fn pattern() -> Opt<String> {
 }
 
 /// The result is empty, or a path without a trailing slash.
-pub(crate) fn url_path() -> Opt<String> {
+pub fn url_path() -> Opt<String> {
     Opt::new("PATH", |value| match value.text()?.trim_end_matches('/') {
         text if text.is_empty() || (text.starts_with('/') && !text.contains(['?', '#', '%', ' '])) => Ok(text.into()),
         _ => Err("must begin with / and hold no ?, #, % or space".into()),
     })
 }
 
-pub(crate) fn list<T: 'static>(shape: &str, parse_item: fn(&str) -> Result<T, String>) -> Opt<Vec<T>> {
+pub fn list<T: 'static>(shape: &str, parse_item: fn(&str) -> Result<T, String>) -> Opt<Vec<T>> {
     Opt::new(shape, move |value| value.list()?.iter().map(|item| parse_item(item)).collect())
 }
 
-pub(crate) fn texts(shape: &str) -> Opt<Vec<String>> {
+pub fn texts(shape: &str) -> Opt<Vec<String>> {
     Opt::new(shape, Value::list)
 }
 
-pub(crate) fn addresses() -> Opt<Vec<Address>> {
+pub fn addresses() -> Opt<Vec<Address>> {
     list("HOST:PORT,...", str::parse)
 }
 
-pub(crate) fn mechanism(item: &str) -> Result<Mechanism, String> {
+pub fn mechanism(item: &str) -> Result<Mechanism, String> {
     let found = Mechanism::ALL.into_iter().find(|mechanism| mechanism.name() == item);
     found.ok_or_else(|| "must be some of PLAIN, AMQPLAIN, EXTERNAL and ANONYMOUS".into())
 }
 
-pub(crate) fn queue_type(item: &str) -> Result<Kind, String> {
+pub fn queue_type(item: &str) -> Result<Kind, String> {
     Kind::from_name(item).ok_or_else(|| "must be some of classic, quorum and stream".into())
 }
 
 /// Parses `NAME: VALUE`.
-pub(crate) fn header(item: &str) -> Result<(String, String), String> {
+pub fn header(item: &str) -> Result<(String, String), String> {
     let is_name = |name: &str| !name.is_empty() && name.chars().all(|c| c.is_ascii_alphanumeric() || c == '-');
     match item.split_once(':') {
         Some((name, value)) if is_name(name) && !value.contains(char::is_control) => {

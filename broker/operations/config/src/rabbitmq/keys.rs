@@ -13,7 +13,7 @@ use crate::sources::Value;
 use crate::{Address, Error, Limits, Place, log_directives};
 
 /// How RabbitMQ writes the value of an option.
-pub(crate) enum Spelling {
+pub enum Spelling {
     Same,
     /// A boolean, which may also be `on` or `off`.
     Switch,
@@ -144,7 +144,7 @@ fn amqp_listeners(entries: &mut Vec<Entry>, out: &mut Translation) -> Result<(),
 }
 
 /// The host of a listener for all interfaces.
-pub(super) fn everywhere() -> &'static str {
+pub fn everywhere() -> &'static str {
     // A socket for all IPv6 addresses also takes IPv4, unless the system says otherwise.
     let is_v6_only = std::fs::read_to_string("/proc/sys/net/ipv6/bindv6only").is_ok_and(|text| text.trim() == "1");
     match TcpListener::bind("[::]:0") {
@@ -154,7 +154,7 @@ pub(super) fn everywhere() -> &'static str {
 }
 
 /// Takes a list of ports and addresses; `None` if it is not set.
-pub(super) fn listeners(entries: &mut Vec<Entry>, key: &str) -> Result<Option<(Vec<String>, Place)>, Error> {
+pub fn listeners(entries: &mut Vec<Entry>, key: &str) -> Result<Option<(Vec<String>, Place)>, Error> {
     let Some((items, place)) = take_list(entries, key) else { return Ok(None) };
     let mut all = BTreeSet::new();
     for entry in items {
@@ -171,7 +171,7 @@ pub(super) fn listeners(entries: &mut Vec<Entry>, key: &str) -> Result<Option<(V
     Ok(Some((all.iter().filter(|address| !is_covered(address)).cloned().collect(), place)))
 }
 
-pub(super) fn address(host: &str, port: &str) -> String {
+pub fn address(host: &str, port: &str) -> String {
     match host.contains(':') && !host.starts_with('[') {
         true => format!("[{host}]:{port}"),
         false => format!("{host}:{port}"),

@@ -18,12 +18,12 @@ use crate::request::Call;
 use crate::response::{Handled, Response};
 use crate::{Api, list, queues};
 
-pub(super) const COUNT: u64 = 50;
+pub const COUNT: u64 = 50;
 /// How many source queues are listed for a dead-letter queue.
 const SOURCES_MAX: usize = 4;
 const BODY_MAX: u64 = 64 << 10;
 
-pub(super) fn number(call: &Call, key: &str) -> Result<Option<u64>, Response> {
+pub fn number(call: &Call, key: &str) -> Result<Option<u64>, Response> {
     let text = call.query(key).filter(|text| !text.is_empty());
     let number = text.map(str::parse).transpose();
     number.map_err(|_| Response::bad_request(format!("{key} must be a number, not {}", text.unwrap_or_default())))
@@ -53,7 +53,7 @@ fn scan(call: &Call) -> Result<Scan, Response> {
     })
 }
 
-pub(super) async fn ask(api: &Api, request: Request) -> Handled {
+pub async fn ask(api: &Api, request: Request) -> Handled {
     let rows = api.admin.perform(request).await?;
     let row = rows.into_iter().next();
     row.map(|row| Response::json(&row)).ok_or_else(|| Response::unavailable("the queue's leader did not answer"))

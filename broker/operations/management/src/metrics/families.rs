@@ -15,7 +15,7 @@ use warren_cluster::group::Status;
 use warren_directory::statistics::{
     ClientGauges, DeadLettered, ExchangeMessages, Logins, Messages, ProtocolTotals, QueueReport, Sums, Traffic,
 };
-use warren_machines::queue::machine::Balance;
+use warren_machines::base::Balance;
 
 use super::text::Number;
 
@@ -318,22 +318,6 @@ pub(super) const BRIDGES: Table<warren_bridge::Status> = table!(|of| {
         warren_bridge_reconnects_total "Attempts after a failure" = of.reconnects;
         warren_bridge_backlog_messages "Ready messages at the source" = of.backlog.unwrap_or(0);
         warren_bridge_unconfirmed_messages "Messages on their way" = of.unconfirmed;
-});
-
-/// The MQTT stores that this node leads.
-pub(super) const STORES: Table<warren_directory::directory::StorePage> = table!(|of| {
-    []
-        warren_mqtt_sessions "MQTT sessions, with or without a connection" = of.sessions_len as u64;
-        warren_mqtt_retained_messages "Retained MQTT messages" = of.retained_len as u64;
-});
-
-/// Like [`STORES`], but not to be summed: each store has its own limit.
-pub(super) const STORE_MEMORY: Table<warren_directory::directory::StorePage> = table!(|of| {
-    []
-        warren_mqtt_retained_memory_bytes "Memory for the index of retained messages" = of.accounts.retained;
-        warren_mqtt_sessions_memory_bytes "Memory for sessions without a connection" = of.accounts.sessions;
-        warren_mqtt_wills_memory_bytes "Memory for wills that wait for their queues" = of.accounts.wills;
-        warren_mqtt_memory_limit_bytes "The limit for each of the three kinds of memory" = of.account_max;
 });
 
 /// Like [`BRIDGES`], but not to be summed.

@@ -1,7 +1,7 @@
 //! The addresses of RabbitMQ 3 (version 1), which an operator has to permit. A link to one may create a queue.
 
+use warren_machines::client::ChannelId;
 use warren_machines::metadata::{Access, Destination};
-use warren_machines::queue::client::ChannelId;
 use warren_model::types::short_str::LEN_MAX;
 use warren_model::types::{Table, Value};
 use warren_session::session::topology::NewQueue;

@@ -4,7 +4,7 @@ use std::borrow::Cow;
 use std::collections::VecDeque;
 
 use bytes::{Bytes, BytesMut};
-use warren_machines::queue::client::ChannelId;
+use warren_machines::client::ChannelId;
 use warren_model::amqp10::message::{Incoming, Malformed, Property};
 use warren_model::amqp10::{Value, Writer, address};
 use warren_model::types::short_str::LEN_MAX;

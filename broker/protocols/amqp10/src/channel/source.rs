@@ -1,8 +1,8 @@
 //! The source of an outgoing link: what its address, its filters and the link's properties ask for.
 
 use bytes::{Bytes, BytesMut};
+use warren_machines::client::ChannelId;
 use warren_machines::metadata::Kind;
-use warren_machines::queue::client::ChannelId;
 use warren_model::amqp10::{Value, Writer, address, filter};
 use warren_model::types;
 use warren_session::session::Session;

@@ -2,16 +2,16 @@
 
 use bytes::Bytes;
 use warren_machines::auth::{Credentials, Identity, Mechanism, may_connect_from};
-use warren_model::mqtt::{RECEIVE_MAX, SMALL_WILL_BYTES, client_id, session_queue};
 use warren_model::name::RoutingKey;
 use warren_model::types::{ShortStr, Table, Value};
-use warren_proto::mqtt::{self, Hold, Status, answer::Kind as Answer, request::Kind as Question};
 use warren_session::session::{End, Need, Reason, Request};
 
 use super::deliver::WINDOW_MAX;
 use super::job::{Awaits, Progress, Stop, Task};
 use super::{Client, Connection, State, fault, protocol_error};
 use crate::codec::{Code, Connect, Fault, Packet, Properties, Publish, Qos, Version};
+use crate::names::{RECEIVE_MAX, SMALL_WILL_BYTES, STORE, client_id, session_queue};
+use crate::wire::{self as mqtt, Hold, Status, answer::Kind as Answer, request::Kind as Question};
 
 /// How long a client waits for the previous owner of its id to end in order. Only an owner whose node is frozen or cut off
 /// needs longer than two commits.
@@ -131,7 +131,7 @@ impl Connection {
             (Some(user), Some(password), ..) if !password.is_empty() => {
                 (user, Identity::Password(Mechanism::Plain, Credentials { user: user.to_owned(), password }))
             }
-            (None, None, Some(name), _) if limits.mqtt.cert_login => (name, Identity::Certificate),
+            (None, None, Some(name), _) if self.settings.cert_login => (name, Identity::Certificate),
             (None, None, _, Some(anonymous)) => (anonymous.user.as_str(), Identity::Anonymous),
             _ => return Err(Fault::new(Code::BAD_CREDENTIALS, "a user name and a password are needed")),
         };
@@ -143,7 +143,7 @@ impl Connection {
             Some(name) => mapped("mqtt_default_vhosts", name).or(of_port).or(named),
             None => named.or(of_port),
         };
-        Ok((vhost.unwrap_or_else(|| limits.mqtt.vhost.clone()), identity))
+        Ok((vhost.unwrap_or_else(|| self.settings.vhost.clone()), identity))
     }
 
     pub(super) fn on_login_refused(&mut self) {
@@ -188,7 +188,7 @@ impl Connection {
         // A new queue cannot have the name of a doomed one.
         for found in &attempt.found {
             if !connected.holds.contains(found) && catalog.has_queue(found.group) {
-                return Err(self.request(Request::DeleteDoomed(found.group), progress));
+                return Err(self.request(Request::DeleteGroup(found.group), progress));
             }
         }
         (self.client.epoch, self.client.is_persistent) =
@@ -205,7 +205,7 @@ impl Connection {
         }
         // From here on the previous owner can record no receipt, because its consumer has ended.
         let receipts = match self.subscriptions.own_queue() {
-            Some(group) => self.ask((group, Question::Receipts(mqtt::Receipts::default())), None, progress)?,
+            Some(group) => self.ask((group, Question::Receipts(Default::default())), None, progress)?,
             None => Status::Done.into(),
         };
         self.load_subscriptions(&connected.holds);
@@ -229,8 +229,8 @@ impl Connection {
         progress: &mut Progress,
     ) -> Result<mqtt::Connected, Stop> {
         let catalog = self.session.catalog();
-        let Some(store) = catalog.store(self.session.vhost()) else {
-            return Err(self.request(Request::DeclareStore, progress));
+        let Some(store) = catalog.store(self.session.vhost(), STORE) else {
+            return Err(self.request(Request::DeclareStore(STORE), progress));
         };
         let will = connecting.will.as_ref().map(|will| self.to_message(will, 0)).transpose()?;
         let attempt = match &connecting.attempt {

@@ -10,19 +10,21 @@ use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
 use warren_directory::directory::Round;
-use warren_directory::metrics::count_slow_subscriber;
-use warren_machines::queue::machine::store::PAGE_KEYS;
+use warren_model::exchange::patterns;
 use warren_model::message::content::Content;
 use warren_model::mqtt::message::Outgoing;
-use warren_model::mqtt::patterns;
-use warren_proto::mqtt::{Receipts, Unreleased, answer::Kind as Answer, request::Kind as Question};
+use warren_proto::queue::{Receipts, Unreleased};
 use warren_proto::record::{Delivery, Outcome, Stored};
-use warren_session::session::{Expect, Order, Parcel, Tags};
+use warren_session::session::{Expect, Parcel, Tags};
 
+use super::call::{self, Order};
 use super::retained::done;
 use super::subscribe::Subscription;
 use super::{Connection, RECEIPTS, State, protocol_error, taken_over};
 use crate::codec::{Code, Fault, PACKET_LEN_MAX, Packet, Publish, Qos};
+use crate::metrics::METRICS;
+use crate::store::PAGE_KEYS;
+use crate::wire::{answer::Kind as Answer, request::Kind as Question};
 
 /// The packet ids up to this one are for the session's own queue, and the others are the connection's.
 const QUEUE_IDS: u16 = 60_000;
@@ -134,7 +136,7 @@ impl Connection {
                 false => Some(*qos_max.get_or_insert_with(|| self.subscriptions.qos_max())),
             };
             if let Some(qos) = qos {
-                count_slow_subscriber(qos > Qos::AtMostOnce);
+                if qos > Qos::AtMostOnce { &METRICS.slow_subscribers } else { &METRICS.dropped_messages }.inc();
                 if qos > Qos::AtMostOnce {
                     return Err(Fault::new(
                         Code::QUOTA_EXCEEDED,
@@ -414,7 +416,12 @@ impl Connection {
             && let Some(group) = self.subscriptions.own_queue()
         {
             let request = Question::Receipts(receipts.clone());
-            self.session.order(self.channel, Order { group, request, message: None }, Expect::Reply(RECEIPTS));
+            call::send(
+                &mut self.session,
+                self.channel,
+                Order { group, request, message: None },
+                Expect::Reply(RECEIPTS),
+            );
             self.deliveries.asked_receipts = Some(Box::new(receipts));
         }
     }

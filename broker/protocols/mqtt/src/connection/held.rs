@@ -6,11 +6,11 @@
 use std::collections::VecDeque;
 
 use bytes::Bytes;
-use warren_model::mqtt::RECEIVE_MAX;
 
 use super::Connection;
 use super::job::{Progress, Stop, Task};
 use crate::codec::{Code, Fault, Publish, Qos, Version, kind};
+use crate::names::RECEIVE_MAX;
 
 /// The flags in the first byte of a PUBLISH.
 const DUP: u8 = 8;

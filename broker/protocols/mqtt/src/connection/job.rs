@@ -3,14 +3,15 @@
 //! A job's function compares what should be with what is, starts the first request that is missing, and stops. After the
 //! answer it runs again from its beginning. So it also copes with all that other connections have changed meanwhile.
 
-use warren_proto::mqtt::{Status, answer::Kind as Answer, request::Kind as Question};
 use warren_session::session::publish::Message;
-use warren_session::session::{Expect, Order, Reason, Refusal, Request};
+use warren_session::session::{Expect, Reason, Refusal, Request};
 
+use super::call::{self, Order};
 use super::connect::Connecting;
 use super::subscribe::Filters;
 use super::{Connection, JOB, fault, taken_over};
 use crate::codec::{Code, Fault};
+use crate::wire::{Status, answer::Kind as Answer, request::Kind as Question};
 
 /// The most requests for one step. More are only needed if something keeps undoing them.
 const REQUESTS_MAX: u8 = 32;
@@ -197,13 +198,18 @@ impl Connection {
             return if answer == Status::Ousted.into() { Err(taken_over().into()) } else { Ok(answer) };
         }
         progress.asked = Some((question.clone(), None));
-        self.session.order(self.channel, Order { group, request: question, message }, Expect::Reply(JOB));
+        call::send(&mut self.session, self.channel, Order { group, request: question, message }, Expect::Reply(JOB));
         Err(Stop::Wait(Awaits::Answer))
     }
 
     /// Sends the store a request whose outcome nobody waits for.
     pub(super) fn notify_store(&mut self, request: Question) {
-        self.session.order(self.channel, Order { group: self.store, request, message: None }, Expect::Nothing);
+        call::send(
+            &mut self.session,
+            self.channel,
+            Order { group: self.store, request, message: None },
+            Expect::Nothing,
+        );
     }
 
     /// Has the job run again after half of the time that its step has taken, unless that is too long.

@@ -6,16 +6,17 @@
 
 use std::collections::{BTreeSet, VecDeque};
 
-use warren_model::mqtt::RECEIVE_MAX;
 use warren_model::mqtt::message::Incoming;
-use warren_proto::mqtt::{Status, request::Kind as Question};
 use warren_session::session::publish::Message;
-use warren_session::session::{Confirm, Expect, NackCause, Order, Reason, Refusal};
+use warren_session::session::{Confirm, Expect, NackCause, Reason, Refusal};
 
+use super::call::{self, Order};
 use super::held::Stage;
 use super::job::{Progress, Stop, Task};
 use super::{Connection, protocol_error};
 use crate::codec::{Code, Fault, Packet, Publish, Qos, Version, kind};
+use crate::names::RECEIVE_MAX;
+use crate::wire::{Status, request::Kind as Question};
 
 const RETAINED_FULL: &str =
     "the retained messages have reached mqtt.retained_max, mqtt.retained_bytes_max or limits.client_memory_max";
@@ -110,7 +111,7 @@ impl Connection {
 
     fn resolve_alias(&mut self, publish: &mut Publish) -> Result<(), Fault> {
         let Some(alias) = publish.properties.topic_alias else { return Ok(()) };
-        let (max, aliases) = (self.session.limits().mqtt.topic_alias_max, &mut self.publishes.aliases);
+        let (max, aliases) = (self.settings.topic_alias_max, &mut self.publishes.aliases);
         if !(1..=max).contains(&alias) {
             return Err(Fault::new(Code::INVALID_ALIAS, format!("the topic alias {alias} is not from 1 to {max}")));
         }
@@ -163,7 +164,7 @@ impl Connection {
     /// Sends a message to the store, unless the user's backend has to be asked first.
     pub(super) fn retain(&mut self, publish: &Publish) -> Result<Stage, Stop> {
         let message = self.to_message(publish, self.received_ms(publish))?;
-        if let Err(refusal) = self.session.retain(self.channel, &message, self.store) {
+        if let Err(refusal) = self.session.publish_to(self.channel, &message, self.store) {
             return self.refusal_code(refusal).map(Stage::Ready);
         }
         self.publishes.last_tag += u64::from(!message.is_settled);
@@ -186,7 +187,7 @@ impl Connection {
             limited.map(|_| {
                 let order =
                     Order { group: self.store, request: Question::Forward(publish.id.into()), message: Some(&message) };
-                self.session.order(self.channel, order, Expect::Confirm);
+                call::send(&mut self.session, self.channel, order, Expect::Confirm);
                 true
             })
         } else {
@@ -239,7 +240,7 @@ impl Connection {
             return self.acknowledge(kind::PUBCOMP, id, Code::SUCCESS);
         }
         let order = Order { group: self.store, request: Question::Release(id.into()), message: None };
-        self.session.order(self.channel, order, Expect::Confirm);
+        call::send(&mut self.session, self.channel, order, Expect::Confirm);
         self.publishes.push(kind::PUBCOMP, id, Code::SUCCESS, true);
         Ok(())
     }

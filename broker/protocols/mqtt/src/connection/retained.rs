@@ -15,14 +15,15 @@ use std::collections::VecDeque;
 use bytes::Bytes;
 use warren_model::message::content::Content;
 use warren_model::name::RoutingKey;
-use warren_proto::mqtt::{self, Pending, PendingChanges, Status, answer::Kind as Answer, request::Kind as Question};
-use warren_session::session::{Expect, Order};
+use warren_session::session::Expect;
 
+use super::call::{self, Order};
 use super::deliver::{Awaits, Flight, TEXT_BYTES, WAITING_BYTES, WINDOW_MAX, Waiting};
 use super::job::{self, Stop};
 use super::subscribe::Subscription;
 use super::{Connection, LOOKUP, PENDING, taken_over};
 use crate::codec::{Code, Fault, Options, Packet, Qos};
+use crate::wire::{self as mqtt, Pending, PendingChanges, Status, answer::Kind as Answer, request::Kind as Question};
 
 /// A page that the store records has as many messages as the client's window, or this many. Then their records, which
 /// outlive the connection, take less memory than the session's queue is charged with.
@@ -215,7 +216,7 @@ impl Connection {
             mqtt::Lookup { key: key.into(), from: from.clone().unwrap_or_default(), before: *before, count_max };
         (self.retained.asked_lookups, self.retained.takes_page) = (self.retained.lookups.len(), count_max > 0);
         let order = Order { group: self.store, request: Question::Lookup(lookup), message: None };
-        self.session.order(self.channel, order, Expect::Reply(LOOKUP));
+        call::send(&mut self.session, self.channel, order, Expect::Reply(LOOKUP));
     }
 
     /// Takes the store's answer to a lookup. After any other than `Found`, the lookup is repeated.
@@ -286,7 +287,8 @@ impl Connection {
             let receipts = changes.iter().filter(|change| is_receipt(change));
             self.retained.asked_releases = Some(receipts.map(|change| change.packet_id as u16).collect());
             let request = Question::Pending(PendingChanges { changes });
-            self.session.order(
+            call::send(
+                &mut self.session,
                 self.channel,
                 Order { group: self.store, request, message: None },
                 Expect::Reply(PENDING),

@@ -12,10 +12,8 @@ use std::collections::BTreeMap;
 
 use warren_machines::metadata::{Access, Bind, Destination, Kind};
 use warren_model::mqtt::topic::Mapping;
-use warren_model::mqtt::{GENERATION, NO_BRIDGE, session_queue, share_queue};
 use warren_model::name::RoutingKey;
 use warren_model::types::{Table, Value};
-use warren_proto::mqtt::{self, Hold, Status, request::Kind as Question};
 use warren_proto::queue::BridgeOwner;
 use warren_proto::record::SessionId;
 use warren_session::session::consume::Consume;
@@ -26,6 +24,8 @@ use super::job::{Awaits, Progress, Stop, Task};
 use super::retained::{Lookup, done};
 use super::{Client, Connection};
 use crate::codec::{Code, Fault, Options, Packet, Qos, split_shared};
+use crate::names::{GENERATION, INBOX, session_queue, share_queue};
+use crate::wire::{self as mqtt, Hold, Status, request::Kind as Question};
 
 /// The most subscriptions of a session, and the most shared ones.
 const SUBSCRIPTIONS_MAX: usize = 10_000;
@@ -421,7 +421,9 @@ impl Connection {
 
     fn tell_inbox(&mut self, key: &str, is_wanted: bool, progress: &mut Progress) -> Result<(), Stop> {
         if self.subscriptions.inbox == 0 {
-            let Some(inbox) = self.session.inbox() else { return Err(self.request(Request::DeclareInbox, progress)) };
+            let Some(inbox) = self.session.inbox(INBOX) else {
+                return Err(self.request(Request::DeclareInbox(INBOX), progress));
+            };
             self.subscriptions.inbox = inbox.group;
         }
         let subscription = mqtt::Subscription {
@@ -464,7 +466,7 @@ impl Connection {
         }
         match self.ask((self.store, Question::Hold(hold.clone())), None, progress)? {
             done if done == Status::Done.into() => self.consume(&hold),
-            doomed if doomed == Status::Doomed.into() => Err(self.request(Request::DeleteDoomed(hold.group), progress)),
+            doomed if doomed == Status::Doomed.into() => Err(self.request(Request::DeleteGroup(hold.group), progress)),
             full if full == Status::Full.into() => {
                 let text = "the virtual host's sessions have reached limits.client_memory_max";
                 Err(Fault::new(Code::QUOTA_EXCEEDED, text).into())
@@ -480,7 +482,8 @@ impl Connection {
             return Ok(());
         }
         // The session's own queue ends the consumer of an earlier owner, whose node may be cut off.
-        let owner = hold.filter.is_empty().then_some(BridgeOwner { bridge: NO_BRIDGE, epoch: self.client.epoch });
+        let owner =
+            hold.filter.is_empty().then_some(BridgeOwner { bridge: BridgeOwner::CLIENT, epoch: self.client.epoch });
         let consume = Consume { prefetch: self.client.window, owner, ..Consume::default() };
         let consumer = self.session.consume(self.channel, &hold.queue, "mqtt", consume)?;
         self.subscriptions.sources.push(Source { hold: hold.clone(), consumer });

@@ -9,14 +9,14 @@ use std::sync::Arc;
 
 use tokio::sync::oneshot::{Receiver, error::TryRecvError};
 use warren_directory::metadata::MetadataClient;
+use warren_machines::base::Effect;
 use warren_machines::metadata::{Bind, Change, Destination, Outcome, Queue};
-use warren_machines::queue::machine::Effect;
-use warren_machines::queue::machine::store::answer;
-use warren_model::mqtt::GENERATION;
 use warren_model::name::{ExchangeName, RoutingKey};
 use warren_model::types::Table;
-use warren_proto::mqtt::Status;
 use warren_proto::record::SessionId;
+
+use crate::names::GENERATION;
+use crate::wire::{Status, answer};
 
 /// The most exact bindings, and the most that are made in a burst.
 const EXACT_MAX: u64 = 256;

@@ -9,14 +9,13 @@ use std::mem::take;
 use tokio::sync::oneshot::{Receiver, error::TryRecvError};
 use warren_cluster::GroupId;
 use warren_directory::metadata::MetadataClient;
+use warren_machines::base::Effect;
 use warren_machines::metadata::{Change, ChangeFilters, Outcome};
-use warren_machines::queue::machine::Effect;
-use warren_machines::queue::machine::store::answer;
 use warren_model::name::RoutingKey;
-use warren_proto::mqtt::Status;
 use warren_proto::record::SessionId;
 
 use super::bindings::POLL_MS;
+use crate::wire::{Status, answer};
 
 pub(super) struct Filters {
     metadata: MetadataClient,

@@ -2,11 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use super::Translation;
-use super::entries::{Entry, take, take_list};
-use super::keys::{address, everywhere, listeners};
-use crate::sources::Value;
-use crate::{Error, Place, plugins};
+use warren_config::rabbitmq::{Entry, Translation, address, everywhere, listeners, take, take_list};
+use warren_config::{Error, Place, Value, plugins};
 
 /// As in RabbitMQ, a listener opens only if its plugin is `enabled`.
 pub(super) fn translate(

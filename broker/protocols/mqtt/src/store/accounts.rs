@@ -1,6 +1,6 @@
 //! The memory that outlives its connections. What a connected client holds is on its connection's account.
 //!
-//! Each account has the limit [`warren_proto::mqtt::Limits::memory`] to itself, and a full one only refuses what would add to
+//! Each account has the limit [`crate::wire::Limits::memory`] to itself, and a full one only refuses what would add to
 //! it. The sizes are estimates that do not depend on the build, because all replicas must refuse the same requests. A text
 //! counts twice, since a snapshot copies it.
 

@@ -7,9 +7,9 @@
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
-use warren_proto::mqtt::Checked;
 
 use super::Store;
+use crate::wire::Checked;
 
 /// Further announcements wait. From half as many on, the leader makes room by checking the oldest ones early.
 const ANNOUNCED_MAX: usize = 16_384;

@@ -1,9 +1,9 @@
-//! What the leader of an MQTT store tells operators of its sessions and retained messages.
+//! What the leader of a store tells operators of its sessions and retained messages.
 
 use serde::{Deserialize, Serialize};
-use warren_machines::queue::machine::QueueMachine;
-use warren_machines::queue::machine::store::{Accounts, Client};
 use warren_model::name::{ClientId, RoutingKey};
+
+use super::{Accounts, Client, StoreMachine};
 
 /// A page ends after so many rows, or when its names have so many bytes.
 const ROWS_MAX: usize = 1_000;
@@ -45,8 +45,8 @@ pub struct Retained {
 }
 
 impl StoreQuery {
-    pub fn read(&self, machine: &QueueMachine) -> StorePage {
-        let Some(store) = machine.store() else { return StorePage::default() };
+    pub fn read(&self, machine: &StoreMachine) -> StorePage {
+        let store = &machine.store;
         let (sessions_len, retained_len) = (store.sessions_len().0, store.retained_len());
         let (accounts, account_max) = store.accounts();
         let mut page = StorePage { sessions_len, retained_len, accounts, account_max, ..StorePage::default() };

@@ -6,10 +6,10 @@
 use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
-use warren_proto::mqtt::Rewrite;
 use warren_proto::record::Stored;
 
-use super::{LogRef, Message, QueueMachine, Retain, Store};
+use super::{LogRef, Messages, Retain, Store, StoreMachine};
+use crate::wire::Rewrite;
 
 /// A sweep begins when the entries are this many times as large as the messages, so it adds a third to the writes at most.
 const AMPLIFICATION: u64 = 4;
@@ -25,39 +25,38 @@ pub(super) struct Sweep {
     left: Range<u64>,
 }
 
-impl QueueMachine {
+impl StoreMachine {
     /// The first message from this number on that the leader has to write again, and the request for that.
     pub fn next_rewrite(&self, from: u64) -> Option<(LogRef, Rewrite)> {
-        let store = self.store().filter(|store| !store.sweep.left.is_empty())?;
-        let (seq, Message { log_ref, .. }) = self.ready.messages_from(from.max(store.sweep.left.start)).next()?;
+        let store = Some(&self.store).filter(|store| !store.sweep.left.is_empty())?;
+        let (seq, log_ref, _) = self.messages.from(from.max(store.sweep.left.start)).next()?;
         let is_retained = store.retained_keys.contains_key(&seq);
         let rewrite = Rewrite { seq, index: log_ref.index, offset: log_ref.offset, is_retained };
         (seq < store.sweep.left.end).then_some((log_ref, rewrite))
     }
 
     /// Must be called after each entry. Begins a sweep if that is due.
-    pub(in crate::queue::machine) fn count_store_entry(&mut self, index: u64, len: usize) {
+    pub(super) fn count_entry(&mut self, index: u64, len: usize) {
         let is_sweeping = self.next_rewrite(0).is_some();
-        let Some(Store { sweep, limits, .. }) = self.store.as_deref_mut() else { return };
-        sweep.entry_bytes += if self.live_entries.is_live(index) { len as u64 } else { 0 };
-        if !is_sweeping && sweep.entry_bytes > AMPLIFICATION * (self.ready.bytes() + SLACK.max(limits.bytes / SLACK)) {
-            *sweep = Sweep { entry_bytes: 0, left: 0..self.ready.next_seq() };
+        let Self { store: Store { sweep, limits, .. }, messages, .. } = self;
+        sweep.entry_bytes += if messages.base.live_entries.is_live(index) { len as u64 } else { 0 };
+        if !is_sweeping && sweep.entry_bytes > AMPLIFICATION * (messages.bytes() + SLACK.max(limits.bytes / SLACK)) {
+            *sweep = Sweep { entry_bytes: 0, left: 0..messages.next_seq() };
         }
     }
+}
 
+impl Messages {
     /// Makes the copy take the place of its original, unless that has gone meanwhile.
     pub(super) fn rewrite(&mut self, store: &mut Store, original: &Rewrite, (log_ref, copy): (LogRef, Stored<'_>)) {
         store.sweep.left.start = store.sweep.left.start.max(original.seq.saturating_add(1));
-        let place = |message: Message| (message.log_ref.index, message.log_ref.offset);
-        if self.ready.get(original.seq).map(place) == Some((original.index, original.offset)) {
-            self.ready.remove(original.seq);
-            self.ready.requeue(original.seq, Message { log_ref, ..Message::default() });
-            self.live_entries.add();
-            self.live_entries.remove(original.index);
-        } else if self.salvage_since.is_some() && original.is_retained {
+        let place = |at: LogRef| (at.index, at.offset);
+        if self.get(original.seq).map(place) == Some((original.index, original.offset)) {
+            self.relocate(original.seq, log_ref);
+        } else if self.base.salvage_since.is_some() && original.is_retained {
             // A salvage numbers the messages anew, and may never see the original.
             let retain = Retain::of(&copy);
-            let known = store.retained.get(&retain.key).and_then(|seq| self.ready.get(*seq));
+            let known = store.retained.get(&retain.key).and_then(|seq| self.get(*seq));
             if known.map(place) <= Some((original.index, original.offset)) {
                 self.retain(store, log_ref, retain);
             }

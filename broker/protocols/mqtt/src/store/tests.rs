@@ -1,28 +1,50 @@
-//! MQTT's commands for the scripts of `table.rs`, and random scripts for a store, which `new store` creates.
+//! MQTT's commands for the scripts of the machines' `table.rs`, and random scripts for a store.
 //!
 //! ```text
 //! connect CLIENT [clean] [forced] [expiry=S] [found=GROUP] [bytes=LIMIT] [memory=LIMIT] [will=DELAY_S [MESSAGE]]
 //! disconnect [keep-will] [expiry=S] · hold GROUP [queue=N] [share=FILTER] · let-go GROUP
 //! forward PACKET_ID [MESSAGE] · pubrel PACKET_ID · retain MESSAGE · lookup BINDING_KEY [before=N]
 //! end-session CLIENT · delete-retained KEY · deleted GROUP · announce NAME · checked GROUPS
-//! pubrec RANGES · pubcomp RANGES      to a session's own queue
 //! MESSAGE = [retained=KEY] [body=BYTES] [ttl=MS]
 //! ```
 //!
 //! The store has room for three sessions, three retained messages and 1,000 bytes.
 
-use bytes::BytesMut;
+#[path = "../../../../machines/src/queue/tests/table.rs"]
+mod table;
+
+use bytes::{Bytes, BytesMut};
 use proptest::prelude::*;
+use warren_machines::base::*;
+use warren_machines::queue_settings::DeadLetterStrategy;
 use warren_model::mqtt::message::Incoming;
 use warren_model::mqtt::topic::Mapping;
 use warren_model::mqtt::{Properties, Qos};
-use warren_proto::mqtt::{self, Status, answer::Kind as Answer};
-use warren_proto::record::{messages, system};
+use warren_proto::machine::Meta;
+use warren_proto::queue::reply::Kind as ReplyKind;
+use warren_proto::record::{BatchWriter, Command, Exit, NumberRange, Outcome, Publish, messages, system};
+use warren_proto::version;
 
-use super::table::{MESSAGE, World, number, option, ranges};
+use self::table::{MESSAGE, World, meta, number, option, ranges};
 use super::*;
 
-pub(super) fn push(batch: &mut BatchWriter, words: &[&str]) {
+type Subject = StoreMachine;
+
+#[test]
+fn the_store_answers_as_the_script_says() {
+    table::check_file("store/tests/cases.txt");
+}
+
+/// Compares the counts with the messages.
+fn check(machine: &StoreMachine) {
+    let places = Vec::from_iter(machine.log_refs());
+    assert_eq!(machine.stats().ready_bytes, places.iter().map(|at| u64::from(at.len)).sum::<u64>());
+    let letters = machine.base().dead_letters(0).map(|(_, letter)| letter.log_ref);
+    let entries = BTreeSet::from_iter(places.into_iter().chain(letters).map(|at| at.index));
+    assert_eq!(BTreeSet::from_iter(machine.live().into_iter().flatten()), entries);
+}
+
+fn push_own(batch: &mut BatchWriter, words: &[&str]) {
     let flag = |name| words.contains(&name);
     let key: Option<String> = option(words, "retained");
     let (retain, properties) = (key.is_some(), &Properties::default());
@@ -69,39 +91,37 @@ pub(super) fn push(batch: &mut BatchWriter, words: &[&str]) {
         "deleted" => Request::QueuesDeleted(mqtt::Numbers { numbers: numbers() }),
         "announce" => Request::Announce(words[1].into()),
         "checked" => Request::Checked(mqtt::Checked { last: u64::MAX, unbound: numbers() }),
-        "pubrec" => Request::Receipts(mqtt::Receipts { received: numbers(), completed: Vec::new() }),
-        "pubcomp" => Request::Receipts(mqtt::Receipts { received: Vec::new(), completed: numbers() }),
         unknown => panic!("no command {unknown:?}"),
     };
     let mut payload = BytesMut::new();
     if will_delay_s.is_some() || words[0] == "forward" {
         message.encode(&mut payload);
     }
-    batch.push(&Command::Mqtt { offset: 0, payload: &payload, request });
+    batch.push(&Command::Call { offset: 0, payload: &payload, request: &request.to_bytes() });
 }
 
-pub(super) fn describe(answer: &mqtt::Answer) -> String {
-    match answer.kind.as_ref().expect("an answer has a kind") {
+fn describe_own(reply: &ReplyKind) -> Option<String> {
+    let ReplyKind::Answer(answer) = reply else { return None };
+    Some(match &Answer::from_bytes(answer)? {
         Answer::Status(status) => format!("{:?}", Status::try_from(*status).expect("a status")),
         Answer::Connected(mqtt::Connected { is_present, holds, unreleased, .. }) => {
             let groups = Vec::from_iter(holds.iter().map(|hold| hold.group));
             format!("Connected, present: {is_present}, holds {groups:?}, unreleased {unreleased:?}")
         }
         Answer::Found(found) => format!("Found {}", found.count),
-        Answer::Unreleased(mqtt::Unreleased { received, dropped }) => match dropped.is_empty() {
-            true => format!("Received {received:?}"),
-            false => format!("Received {received:?}, dropped {dropped:?}"),
-        },
-    }
+        Answer::Unreleased(_) => return None,
+    })
 }
 
-/// Checks a store's invariants, and describes its state. Empty for another queue.
-pub(super) fn summary(machine: &QueueMachine) -> String {
-    let Some(store) = machine.store() else { return String::new() };
+/// Checks a store's invariants, and describes its state.
+fn summary(machine: &StoreMachine) -> String {
+    let store = &machine.store;
     let doomed = Vec::from_iter(store.doomed());
     let (mut owners, mut wills, mut clients) = (BTreeSet::new(), 0, Vec::new());
     for (id, client) in store.clients("") {
-        assert!(client.owner.is_none_or(|owner| owners.insert(owner) && machine.session_slots.contains_key(&owner)));
+        assert!(
+            client.owner.is_none_or(|owner| owners.insert(owner) && machine.base().sessions().any(|it| it == owner))
+        );
         assert!(client.ends_ms().is_none_or(|ends_ms| machine.next_deadline().is_some_and(|due_ms| due_ms <= ends_ms)));
         assert!(client.holds.iter().all(|hold| !doomed.contains(&hold.group)), "a session holds a doomed queue");
         wills += usize::from(client.will.is_some());
@@ -109,18 +129,18 @@ pub(super) fn summary(machine: &QueueMachine) -> String {
     }
     let retained = Vec::from_iter(machine.retained("").map(|(key, ..)| key.to_string()));
     assert_eq!((store.sessions_len().1, store.retained_len()), (owners.len(), retained.len()));
-    assert_eq!(machine.ready.len(), wills + retained.len(), "a ready message is a will or retained");
+    assert_eq!(machine.messages.len(), wills + retained.len(), "a kept message is a will or retained");
     format!(", sessions [{}], retained [{}], doomed {doomed:?}", clients.join(", "), retained.join(", "))
 }
 
 #[test]
 fn a_sweep_frees_the_old_entries_and_a_salvage_needs_only_its_copies() {
     let mut world = World::new();
-    world.perform("new store");
+    world.perform("new");
     let (mut machine, mut salvage) = (world.machine.clone(), world.machine.clone());
     let mut batch = BatchWriter::new(SessionId { node: 1, incarnation: 1, id: 1 }, 1);
     for command in ["connect x will=0 retained=w", "retain retained=k", "retain retained=l", "retain body=9000"] {
-        push(&mut batch, &Vec::from_iter(command.split(' ')));
+        push_own(&mut batch, &Vec::from_iter(command.split(' ')));
     }
     let entry = batch.finish();
     machine.apply(&meta(1), &entry, &mut Vec::new());
@@ -129,12 +149,12 @@ fn a_sweep_frees_the_old_entries_and_a_salvage_needs_only_its_copies() {
     for (at, original) in std::iter::successors(machine.next_rewrite(0), |(_, last)| machine.next_rewrite(last.seq + 1))
     {
         let payload = &entry[at.offset as usize..][..at.len as usize];
-        copies.push(&Command::Mqtt { offset: 0, payload, request: Request::Rewrite(original) });
+        copies.push(&Command::Call { offset: 0, payload, request: &Request::Rewrite(original).to_bytes() });
     }
     let (copies, mut newer) = (copies.finish(), BatchWriter::new(SessionId { node: 1, incarnation: 1, id: 1 }, 5));
-    push(&mut newer, &["retain", "retained=l"]);
+    push_own(&mut newer, &["retain", "retained=l"]);
     let newer = newer.finish();
-    salvage.apply_lost(1);
+    salvage.base_mut().apply_lost(1);
     for machine in [&mut machine, &mut salvage] {
         machine.apply(&meta(2), &newer, &mut Vec::new());
         machine.apply(&meta(3), &copies, &mut Vec::new());
@@ -142,17 +162,17 @@ fn a_sweep_frees_the_old_entries_and_a_salvage_needs_only_its_copies() {
         assert_eq!(retained, [("k", 3), ("l", 2)]);
         assert!(!machine.is_live(1) && machine.next_rewrite(0).is_none());
     }
-    assert_eq!(machine.ready.len(), 3, "the will has moved too");
+    assert_eq!(machine.messages.len(), 3, "the will has moved too");
 }
 
 #[test]
 fn a_damaged_entry_costs_a_store_only_the_messages_in_its_holes() {
     let mut world = World::new();
-    world.perform("new store");
+    world.perform("new");
     let (mut applied, mut salvage) = (world.machine.clone(), world.machine.clone());
     let mut batch = BatchWriter::new(SessionId { node: 1, incarnation: 1, id: 1 }, 1);
     for command in ["connect x expiry=9 will=0", "retain retained=k", "hold 7", "retain retained=l"] {
-        push(&mut batch, &Vec::from_iter(command.split(' ')));
+        push_own(&mut batch, &Vec::from_iter(command.split(' ')));
     }
     let entry = batch.finish();
     let hole = 0..messages(&entry).nth(1).expect("the will, and one more").range.end;
@@ -162,10 +182,10 @@ fn a_damaged_entry_costs_a_store_only_the_messages_in_its_holes() {
     for machine in [&mut applied, &mut salvage] {
         machine.apply(&meta(2), &lost, &mut Vec::new());
         assert_eq!(Vec::from_iter(machine.retained("").map(|(key, ..)| key.as_str())), ["l"]);
-        let clients = machine.store().expect("a store").clients("");
+        let clients = machine.store.clients("");
         assert_eq!(Vec::from_iter(clients.map(|(_, client)| client.holds.len())), [1]);
         machine.apply(&meta(3), &system(&Command::NodeDown { node: 1, incarnation: 1 }), &mut Vec::new());
-        assert_eq!((machine.ready.len(), machine.dead_letters.from(0).count()), (1, 0), "no will is sent");
+        assert_eq!((machine.messages.len(), machine.base().dead_letters(0).count()), (1, 0), "no will is sent");
     }
 }
 
@@ -195,14 +215,14 @@ proptest! {
     ) {
         let (mut whole, mut restored) = (World::new(), World::new());
         let end = ["node-down 1 1", "node-down 2 1", "wait 9000", "tick"].map(|line| (line.to_owned(), false));
-        for (line, is_snapshot) in [("new store".to_owned(), false)].into_iter().chain(script).chain(end) {
+        for (line, is_snapshot) in [("new".to_owned(), false)].into_iter().chain(script).chain(end) {
             if is_snapshot {
                 restored.perform("snapshot");
             }
             prop_assert_eq!(whole.perform(&line), restored.perform(&line), "{}", line);
-            prop_assert_eq!(whole.machine.store().map(Store::accounts), restored.machine.store().map(Store::accounts));
+            prop_assert_eq!(whole.machine.store.accounts(), restored.machine.store.accounts());
         }
         prop_assert_eq!(whole.machine.snapshot(), restored.machine.snapshot());
-        prop_assert_eq!(whole.machine.store().map(Store::sessions_len), Some((0, 0)), "all sessions expire");
+        prop_assert_eq!(whole.machine.store.sessions_len(), (0, 0), "all sessions expire");
     }
 }

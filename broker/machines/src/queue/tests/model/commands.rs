@@ -4,7 +4,7 @@ use super::*;
 
 impl Model {
     /// Applies a batch without malformed commands.
-    pub(in crate::queue::machine::tests) fn batch(
+    pub(in crate::queue::tests) fn batch(
         &mut self,
         session: SessionId,
         first_seq: u64,
@@ -14,7 +14,7 @@ impl Model {
             return;
         }
         if self.is_forgotten(session) {
-            self.effects.push(crate::queue::machine::forgotten(session));
+            self.effects.push(crate::base::sessions::forgotten(session));
             return;
         }
         let last_seq = self.last_seq(session);
@@ -173,7 +173,9 @@ impl Model {
             | Command::Lease(_)
             | Command::Read(_)
             | Command::EndHandover
-            | Command::Mqtt { .. }
+            | Command::Call { .. }
+            | Command::Receipts(_)
+            | Command::Room(_)
             | Command::Configure(_) => {
                 panic!("not a command of these tests' sessions")
             }

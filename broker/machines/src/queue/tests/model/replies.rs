@@ -68,7 +68,9 @@ impl Model {
             | Command::Lease(_)
             | Command::Read(_)
             | Command::EndHandover
-            | Command::Mqtt { .. }
+            | Command::Call { .. }
+            | Command::Receipts(_)
+            | Command::Room(_)
             | Command::Configure(_) => {
                 panic!("not a command of these tests' sessions")
             }

@@ -1,7 +1,7 @@
 //! The model's consumers and sessions: how they start and end, and what a resync returns.
 
 use super::*;
-use crate::queue::machine::forgotten;
+use crate::base::sessions::forgotten;
 
 impl Model {
     pub(super) fn attach(&mut self, session: SessionId, attach: &queue::Attach) -> ReplyKind {
@@ -24,7 +24,7 @@ impl Model {
         ReplyKind::Attached(queue::Attached { offset: None })
     }
 
-    pub(in crate::queue::machine::tests) fn session_down(&mut self, session: SessionId) {
+    pub(in crate::queue::tests) fn session_down(&mut self, session: SessionId) {
         if !self.ended_sessions.contains(&session) {
             self.ended_sessions.push(session);
         }
@@ -32,7 +32,7 @@ impl Model {
         self.end_sessions(|other| other == session);
     }
 
-    pub(in crate::queue::machine::tests) fn node_down(&mut self, node: u64, incarnation: u64) {
+    pub(in crate::queue::tests) fn node_down(&mut self, node: u64, incarnation: u64) {
         let ends = |session: SessionId| session.node == node && session.incarnation <= incarnation;
         let ended = self.last_seqs.keys().filter(|session| ends(**session));
         self.effects.extend(ended.clone().copied().map(forgotten));
@@ -58,7 +58,7 @@ impl Model {
         self.effects.extend(reported.map(|(session, consumer)| Effect::ConsumerTimedOut { session, consumer }));
     }
 
-    pub(in crate::queue::machine::tests) fn node_unreachable(&mut self, node: u64, incarnation: u64) {
+    pub(in crate::queue::tests) fn node_unreachable(&mut self, node: u64, incarnation: u64) {
         if self.ended {
             return;
         }
@@ -106,7 +106,7 @@ impl Model {
     }
 
     /// The effects of a resync request.
-    pub(in crate::queue::machine::tests) fn resync(&self, session: SessionId, consumers: &[(u32, u64)]) -> Vec<Effect> {
+    pub(in crate::queue::tests) fn resync(&self, session: SessionId, consumers: &[(u32, u64)]) -> Vec<Effect> {
         if self.is_forgotten(session) {
             return vec![forgotten(session)];
         }

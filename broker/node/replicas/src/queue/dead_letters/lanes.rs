@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use rangemap::RangeSet;
 use warren_cluster::GroupId;
-use warren_machines::queue::machine::Bounds;
+use warren_machines::base::Bounds;
 use warren_proto::record::{Exit, NumberRange};
 
 /// The shortest and the longest pause of a lane whose target takes nothing.

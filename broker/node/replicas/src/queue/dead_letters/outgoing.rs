@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use prost::Message as _;
-use warren_machines::queue::machine::{DeadLetter, Reason, Route};
+use warren_machines::base::{DeadLetter, Reason, Route};
 use warren_model::exchange::delay_of;
 use warren_model::message::{Message, annotations, bridge_note, expiration_ms};
 use warren_model::types::{ShortStr, Table, Value};

@@ -2,8 +2,8 @@
 
 use bytes::Bytes;
 use warren_cluster::{GroupId, NodeId};
+use warren_machines::base::{MessageMachine, Route};
 use warren_machines::metadata::{Catalog, Purpose, Queue, Unroutable};
-use warren_machines::queue::machine::{QueueMachine, Route};
 use warren_model::exchange::{RoutingInput, Work};
 use warren_proto::record::{Exit, Origin};
 use warren_session::session::deferred::OwnedPublish;
@@ -41,13 +41,13 @@ pub(super) enum NoTarget {
 impl Routed {
     /// Routes the dead letter that `origin` names, on `node`. Returns `None` if the payload is not a message.
     pub(super) fn new(
-        (queue, machine): (&Queue, &QueueMachine),
+        (queue, machine): (&Queue, &dyn MessageMachine),
         origin: Origin,
         payload: &Bytes,
         catalog: &Catalog,
         node: NodeId,
     ) -> Option<Self> {
-        let (letter, own) = machine.dead_letter(origin.id)?;
+        let (letter, own) = machine.base().dead_letter(origin.id)?;
         let origin = Origin { group: origin.group | if own.is_at_least_once { Origin::RETRIED } else { 0 }, ..origin };
         let has_died = matches!(queue.purpose, Purpose::Clients | Purpose::Ended);
         let by = |route: &Route| {
@@ -100,7 +100,7 @@ impl Routed {
                 steps,
             })
         };
-        let (routed, present) = (by(own)?, machine.config().route());
+        let (routed, present) = (by(own)?, machine.base().config.route());
         // So an operator can correct a policy that has named the wrong exchange or key.
         if routed.targets == Err(NoTarget::Waits) && present.exchange.is_some() && present != *own {
             let other = by(&present)?;

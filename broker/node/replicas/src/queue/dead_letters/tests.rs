@@ -4,10 +4,11 @@ use std::sync::Mutex;
 use warren_cluster::NodeId;
 use warren_cluster::machine::{Machine as _, Meta};
 use warren_cluster::transport::{Envelope, OutgoingSnapshot, PeerState, SendError, Transport};
+use warren_machines::base::{Bounds, Effect, Overflow, Rules as _};
 use warren_machines::metadata::{
     AddUser, Bootstrap, Change, DeclareQueue, MetadataMachine, NodeIncarnation, Placement, Request,
 };
-use warren_machines::queue::machine::{Bounds, Effect, Overflow};
+use warren_machines::queue::QueueMachine;
 use warren_model::types::{Properties, Table, Value};
 use warren_proto::record::{Events, Publish, put_short_string, system};
 
@@ -59,7 +60,7 @@ struct Source {
 }
 
 impl MessageSource for Source {
-    fn machine(&self) -> &QueueMachine {
+    fn machine(&self) -> &dyn MessageMachine {
         &self.machine
     }
 
@@ -158,7 +159,7 @@ impl World {
         let mut machine = QueueMachine::new(declared(&queue));
         machine.apply(&meta(1, 1), &entry, &mut Vec::new());
         machine.apply(&meta(2, 10), &system(&Command::Tick), &mut Vec::new());
-        assert_eq!(machine.dead_letters_len(), count as u64);
+        assert_eq!(machine.base().dead_letters_len(), count as u64);
         let link = Arc::new(PeerLink::default());
         let directory = Arc::new(Directory::new(run_of(2), view.clone(), link.clone()));
         directory.register(queue.group, Arc::new(Discard));
@@ -237,14 +238,14 @@ impl World {
     /// Makes `t0` refuse messages beyond this length.
     fn limit_first(&mut self, len_max: Option<u64>) {
         let (meta, first) = (self.next_meta(), self.targets.values_mut().next().expect("there are targets"));
-        let mut config = first.config().clone();
+        let mut config = first.base().config.clone();
         (config.settings.len_max, config.settings.overflow) = (len_max, Overflow::RejectPublish);
         first.apply(&meta, &system(&Command::Configure(config.to_proto(meta.index))), &mut Vec::new());
     }
 
     /// The reasons for which messages have left the source.
     fn gone(&self) -> Vec<(Exit, u64)> {
-        self.source.machine.gone().iter().filter(|(_, count)| *count > 0).collect()
+        self.source.machine.base().totals.gone.iter().filter(|(_, count)| *count > 0).collect()
     }
 
     /// The number of messages in each target.
@@ -261,10 +262,10 @@ fn a_large_dead_letter_is_sent_to_a_few_targets_at_a_time() {
         world.deliver();
         assert_eq!(world.ready(), [1, 1, 1, 0, 0, 0]);
         world.work();
-        assert_eq!(world.source.machine.dead_letters_len(), 2);
+        assert_eq!(world.source.machine.base().dead_letters_len(), 2);
         world.run_after(0);
         assert_eq!(world.ready(), [2; TARGETS]);
-        assert!(!world.source.machine.has_dead_letters());
+        assert!(!world.source.machine.base().has_dead_letters());
     }
 }
 
@@ -334,7 +335,7 @@ fn a_new_leader_sends_a_dead_letter_that_was_lost_with_a_leader_of_its_target() 
     world.down = 0;
     world.run_after(0);
     assert_eq!(world.ready(), [1; TARGETS]);
-    assert!(!world.source.machine.has_dead_letters());
+    assert!(!world.source.machine.base().has_dead_letters());
 }
 
 #[test]

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use warren_machines::base::MessageMachine;
 use warren_machines::metadata::{Purpose, Queue};
-use warren_machines::queue::machine::QueueMachine;
 use warren_proto::record::Exit;
 
 /// The shortest time between two equal warnings of one queue.
@@ -20,8 +20,8 @@ pub(super) struct Warnings {
 
 impl Warnings {
     #[inline]
-    pub(super) fn watch_delivery_limit(&mut self, queue: &Queue, machine: &QueueMachine, now_ms: u64) {
-        let count = machine.gone()[Exit::DeliveryLimit];
+    pub(super) fn watch_delivery_limit(&mut self, queue: &Queue, machine: &dyn MessageMachine, now_ms: u64) {
+        let count = machine.base().totals.gone[Exit::DeliveryLimit];
         if self.over_limit.replace(count).is_some_and(|before| before < count) {
             self.gone(queue, Exit::DeliveryLimit, now_ms);
         }
@@ -32,7 +32,7 @@ impl Warnings {
             Exit::DeliveryLimit => "they have exceeded the delivery limit, and there is no dead-letter exchange",
             Exit::Refused => "a queue that is full has refused these dead letters",
             Exit::NoRoute if queue.is_delay() => "their delay is over, and no binding matches",
-            // An MQTT topic often has no subscriber.
+            // What a store sends on often has no subscriber.
             Exit::NoRoute if queue.purpose != Purpose::Store => "the exchange for these dead letters leads to no queue",
             Exit::Cycle => "these dead letters would form a cycle",
             Exit::Lost => "these dead letters cannot be read",

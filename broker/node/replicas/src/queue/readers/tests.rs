@@ -6,8 +6,8 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use proptest::prelude::*;
 use warren_cluster::machine::Meta;
-use warren_machines::queue::client::{Accepted, ChannelId, QueueClient, QueueNotice, RequestKind, Share};
-use warren_machines::queue::machine::{Arguments, Config, Kind};
+use warren_machines::base::{Arguments, Config, Kind, Rules as _};
+use warren_machines::client::{Accepted, ChannelId, QueueClient, QueueNotice, RequestKind, Share};
 use warren_model::types::{Properties, Table, Value};
 use warren_proto::queue;
 use warren_proto::queue::{StreamFrom, stream_from::At};
@@ -25,14 +25,14 @@ const fn session(id: u64) -> SessionId {
 
 /// The log of a stream's leader.
 struct Log {
-    machine: QueueMachine,
+    machine: StreamMachine,
     entries: BTreeMap<u64, (u64, Bytes)>,
     index: u64,
     time_ms: u64,
 }
 
 impl StreamLog for Log {
-    fn machine(&self) -> &QueueMachine {
+    fn machine(&self) -> &dyn MessageMachine {
         &self.machine
     }
 
@@ -45,7 +45,7 @@ impl StreamLog for Log {
 impl Log {
     fn new(config: Config) -> Self {
         Self {
-            machine: QueueMachine::new(Config { kind: Kind::Stream, ..config }),
+            machine: StreamMachine::new(Config { kind: Kind::Stream, ..config }),
             entries: BTreeMap::new(),
             index: 0,
             time_ms: 0,
@@ -65,7 +65,7 @@ impl Log {
     /// Publishes messages in one entry. Their filter value is the last digit of their offset; those ending in 9 have
     /// none.
     fn publish(&mut self, messages: u64, body: usize) {
-        let first = self.machine.last_seq(PUBLISHER) + 1;
+        let first = self.machine.base().last_seq(PUBLISHER) + 1;
         let mut batch = BatchWriter::new(PUBLISHER, first);
         for number in first..first + messages {
             let body = [Bytes::from(vec![1; body])];
@@ -75,11 +75,11 @@ impl Log {
     }
 
     fn next(&self) -> u64 {
-        self.machine.stream().expect("a stream").next()
+        self.machine.stream.next()
     }
 
     fn first(&self) -> u64 {
-        self.machine.stream().expect("a stream").first()
+        self.machine.stream.first()
     }
 }
 
@@ -184,7 +184,7 @@ impl World {
             effects.into_iter().for_each(|effect| effect.add_to(&mut events, Bytes::new()));
         }
         let stalls = |_| is_stalled;
-        self.readers.work(&mut self.log, self.now_ms, stalls, |effect, payload| {
+        self.readers.deliver(&mut self.log, self.now_ms, stalls, |effect, payload| {
             effect.add_to(&mut events, payload);
         });
         assert!(!is_stalled || events.deliveries.is_empty());
@@ -440,7 +440,7 @@ fn messages_before_the_start_time_are_skipped() {
     let request = client.take_credit(Share::of(1), 1).expect("it has credit to give");
     world.readers.on_resync(&request, &world.log.machine);
     let mut offsets = Vec::new();
-    world.readers.work(
+    world.readers.deliver(
         &mut world.log,
         1_000,
         |_| false,
@@ -515,7 +515,7 @@ fn many_readers_at_different_positions_share_one_limit() {
     let cost = entry.expect("an entry") + MESSAGES as usize * SPAN_COST;
     let mut served = BTreeMap::new();
     let work = |world: &mut World, now_ms: u64, served: &mut BTreeMap<SessionId, u64>| {
-        world.readers.work(
+        world.readers.deliver(
             &mut world.log,
             now_ms,
             |_| false,
@@ -534,10 +534,10 @@ fn many_readers_at_different_positions_share_one_limit() {
         assert!(world.readers.read <= BYTES_PER_MS + cost + READER_BYTES);
     }
     assert!((1..READERS / 2).contains(&(served.len() as u64)), "{served:?}");
-    assert!(world.readers.continues());
+    assert!(world.readers.lines[PLAIN].continues);
     // As time passes, all readers get their turn.
     let mut now_ms = 1_000;
-    while world.readers.continues() {
+    while world.readers.lines[PLAIN].continues {
         now_ms += 1;
         work(&mut world, now_ms, &mut served);
         assert!(now_ms < 2_000);
@@ -569,7 +569,7 @@ fn the_readers_of_a_session_share_its_turns() {
         }
     };
     for now_ms in 1..10 {
-        readers.work(&mut log, now_ms, |_| false, &mut deliver);
+        readers.deliver(&mut log, now_ms, |_| false, &mut deliver);
     }
     let expected = [(100, 1), (101, 1), (100, 2), (101, 1), (100, 3), (101, 1), (100, 1)];
     assert_eq!(turns[..7], expected);
@@ -620,7 +620,7 @@ fn a_missing_entry_ends_the_reader() {
     world.work(false);
     world.arrive();
     assert_eq!(world.got, (0..7).collect::<Vec<_>>());
-    assert!(world.readers.readers.is_empty() && !world.readers.continues());
+    assert!(world.readers.readers.is_empty() && !world.readers.lines[PLAIN].continues);
 }
 
 /// A new leader does not read messages again that the filter has skipped before.
@@ -628,7 +628,7 @@ fn a_missing_entry_ends_the_reader() {
 fn a_session_learns_which_messages_its_filter_has_skipped() {
     // The filter value 8 matches offsets 8, 18 and so on up to 98.
     let mut world = World::new(Config::default(), At::First(true), &[8], 100, 100);
-    let mut publisher = world.log.machine.last_seq(PUBLISHER) + 1;
+    let mut publisher = world.log.machine.base().last_seq(PUBLISHER) + 1;
     let properties = properties(9);
     let publish = Publish { properties: &properties, ..Publish::default() };
     for _ in 0..5 {
@@ -660,13 +660,13 @@ fn a_reader_skips_a_lost_entry_and_the_other_messages_keep_their_offsets() {
     for (index, from) in [(1, 0), (2, 0), (2, 9), (3, 0)] {
         let mut world = World::new(Config::default(), At::Offset(from), &[], 100, 21);
         world.log.entries.remove(&index);
-        let stream = world.log.machine.stream().expect("a stream");
+        let stream = &world.log.machine.stream;
         let counts = stream.count_missing(&[index], |index| Some(world.log.entries[&index].1.clone()));
         // A new leader may repeat the command.
         for count in counts.repeat(2) {
             world.log.apply(system(&Command::MessagesLost(count)));
         }
-        assert_eq!((world.log.machine.stats().ready, world.log.machine.losses().messages), (14, 7));
+        assert_eq!((world.log.machine.stats().ready, world.log.machine.base().losses.messages), (14, 7));
         world.log.apply(system(&Command::EntriesLost(vec![NumberRange { first: index, len: 1 }])));
         world.log.publish(1, 5);
         world.flush(false);
@@ -711,7 +711,7 @@ fn delivered(log: &mut Log, readers: &mut Readers) -> Vec<u64> {
             offsets.push(seq);
         }
     };
-    readers.work(log, 1_000, |_| false, deliver);
+    readers.deliver(log, 1_000, |_| false, deliver);
     offsets
 }
 
@@ -719,7 +719,7 @@ fn delivered(log: &mut Log, readers: &mut Readers) -> Vec<u64> {
 fn first_turn(log: &mut Log, sql: &str, filter: &[&str]) -> Vec<u64> {
     let mut readers = Readers::default();
     attach(log, &mut readers, sql, filter);
-    readers.begin_filter_turn();
+    readers.begin_turn();
     delivered(log, &mut readers)
 }
 
@@ -745,14 +745,14 @@ fn expressions_run_only_in_their_turns_and_end_with_their_session() {
     let (log, readers) = (&mut Log::new(Config::default()), &mut Readers::default());
     log.publish(500, 5);
     let costly = attach(log, readers, &format!("{}1 > 0", "1 + ".repeat(90)), &[]);
-    assert!(delivered(log, readers).is_empty() && readers.awaits_filter_turn() && !readers.continues());
-    readers.begin_filter_turn();
-    assert!(!delivered(log, readers).is_empty() && readers.awaits_filter_turn());
+    assert!(delivered(log, readers).is_empty() && readers.awaits_turn() && !readers.lines[PLAIN].continues);
+    readers.begin_turn();
+    assert!(!delivered(log, readers).is_empty() && readers.awaits_turn());
     attach(log, readers, "", &[]);
     assert_eq!(delivered(log, readers), Vec::from_iter(0..500), "another reader does not pay for the filter");
     log.apply(system(&Command::SessionDown(costly)));
-    readers.begin_filter_turn();
-    assert!(delivered(log, readers).is_empty() && !readers.awaits_filter_turn());
+    readers.begin_turn();
+    assert!(delivered(log, readers).is_empty() && !readers.awaits_turn());
 }
 
 #[test]

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use prost::Message as _;
 use warren_cluster::group::{Error, Role};
 use warren_machines::backup::{IDLE_TIMEOUT_MS, Position, RENEW_MS, Step, StepResult};
-use warren_machines::queue::machine::CutReader;
+use warren_machines::base::backup::CutReader;
 use warren_proto::backup::{Record, record::Kind};
 use warren_proto::queue::{ChangeCut, change_cut::Change};
 use warren_proto::record::{Command, system};
@@ -20,7 +20,7 @@ use super::{Log, QueueReplica};
 pub(super) struct Backup {
     /// When the cut is released, unless another step comes.
     pub(super) expires_ms: u64,
-    reader: Option<Box<CutReader>>,
+    reader: Option<Box<dyn CutReader>>,
     /// The last part, in case its answer is lost: its position, that of the next part, and its record.
     last_part: Option<(Position, Option<Position>, Bytes)>,
 }
@@ -38,7 +38,7 @@ impl QueueReplica {
     pub(super) fn serves_backups(&self) -> bool {
         self.role == Role::Leader
             && self.losses_before.is_none()
-            && !self.shell.core().machine().has_ended()
+            && !self.shell.core().machine().base().ended
             && !self.queue.is_ended()
     }
 
@@ -55,19 +55,19 @@ impl QueueReplica {
             group: self.group(),
             node: self.io.node,
             applied: self.shell.status().applied,
-            cut: self.shell.core().machine().cut(id),
+            cut: self.shell.core().machine().base().cut(id),
             has_part: false,
             next: None,
         };
         let Some(backup) = self.backups.get_mut(&id) else { return Ok(Served::Done(answer, Bytes::new())) };
         backup.expires_ms = now_ms + IDLE_TIMEOUT_MS;
         let Step::Read { from, bytes } = step else { return Ok(Served::Done(answer, Bytes::new())) };
-        backup.reader = backup.reader.take().or_else(|| self.shell.core().machine().read_cut(id).map(Box::new));
+        backup.reader = backup.reader.take().or_else(|| self.shell.core().machine().base().read_cut(id));
         if let Some(reader) = &mut backup.reader
             && reader.seek(from)
         {
             let (mut log, mut last) = (Log::of(&mut self.shell), 0);
-            let part = reader.take_part(bytes, |index| {
+            let part = reader.take_part(bytes, &mut |index| {
                 last = index;
                 if log.fetch(index) { Poll::Ready(log.entry(index)) } else { Poll::Pending }
             });
@@ -91,7 +91,7 @@ impl QueueReplica {
 
     fn change_cut(&mut self, backup: u64, change: Change) {
         let change = ChangeCut { backup, change: change.into() };
-        if self.shell.core().machine().is_changed_by(change) {
+        if self.shell.core().machine().base().is_changed_by(change) {
             self.pending.push(system(&Command::ChangeCut(change)));
         }
     }
@@ -99,8 +99,8 @@ impl QueueReplica {
     /// Gives each cut that is new to this leader a whole idle timeout, and forgets the released ones.
     pub(super) fn watch_cuts(&mut self, now_ms: u64) {
         let machine = self.shell.core().machine();
-        self.backups.retain(|id, _| machine.cut(*id).is_some());
-        for id in machine.backups() {
+        self.backups.retain(|id, _| machine.base().cut(*id).is_some());
+        for id in machine.base().backups() {
             self.backups
                 .entry(id)
                 .or_insert_with(|| Backup { expires_ms: now_ms + IDLE_TIMEOUT_MS, ..Backup::default() });

@@ -34,11 +34,11 @@ impl QueueReplica {
     /// Makes the machine forget the entries that no replica has. A new leader calls this.
     pub(super) fn propose_losses(&mut self) -> Result<(), Error> {
         let machine = self.shell.core().machine();
-        let is_new = |index: &u64| machine.stream().is_none_or(|stream| !stream.is_lost(*index));
+        let is_new = |index: &u64| !machine.is_lost(*index);
         let mut lost: Vec<u64> = self.shell.core().lost_entries().filter(is_new).collect();
-        lost.extend(machine.salvage_since());
+        lost.extend(machine.base().salvage_since);
         lost.sort_unstable();
-        let (losses, salvage_since) = (machine.losses(), machine.salvage_since());
+        let (losses, salvage_since) = (machine.base().losses, machine.base().salvage_since);
         let mut log = Log::of(&mut self.shell);
         let holes =
             |index: &u64| Some((*index, log.entry_with_holes(*index)?.2)).filter(|(_, holes)| !holes.is_empty());
@@ -50,15 +50,12 @@ impl QueueReplica {
         let is_new = |(entry, holes): &(&u64, &Vec<_>)| {
             salvage_since == Some(**entry) || machine.has_messages_in(**entry, holes)
         };
-        let partial = Vec::from_iter(self.partial_entries.iter().filter(is_new));
-        if let Some(mut stream) = machine.stream().filter(|_| lost.len() + partial.len() > 0).cloned() {
-            partial.iter().for_each(|(entry, holes)| stream.mark_holes(**entry, holes));
-            let mut log = Log::of(&mut self.shell);
-            let counts = stream.count_missing(&lost, |index| Some(log.entry_with_holes(index)?.1));
-            log.end()?;
-            counts.into_iter().for_each(|count| self.pending.push(system(&Command::MessagesLost(count))));
+        let partial =
+            Vec::from_iter(self.partial_entries.iter().filter(is_new).map(|(entry, holes)| (*entry, holes.clone())));
+        if lost.len() + partial.len() > 0 {
+            self.with_driver(|driver, replica| driver.count_losses(replica, &lost, &partial))?;
         }
-        for (&entry, holes) in partial {
+        for (entry, holes) in partial {
             self.losses_before = Some(losses);
             METRICS.lost_entries.inc();
             tracing::error!(
@@ -101,23 +98,27 @@ impl QueueReplica {
         }
     }
 
-    /// Counts the lost messages once the machine has removed them. Returns whether it has yet to.
-    pub(super) fn awaits_losses(&mut self) -> bool {
-        let Some(before) = self.losses_before else { return false };
+    /// Whether the machine has yet to remove messages that are lost. Until then a driver must not read the log.
+    pub fn awaits_losses(&self) -> bool {
+        self.losses_before.is_some()
+    }
+
+    /// Counts the lost messages once the machine has removed them.
+    pub(super) fn note_losses(&mut self) {
+        let Some(before) = self.losses_before else { return };
         let (core, machine) = (self.shell.core(), self.shell.core().machine());
         let is_known = |index| match self.partial_entries.get(&index) {
             Some(holes) => !machine.has_messages_in(index, holes),
-            None => machine.stream().is_some_and(|stream| stream.is_lost(index)),
+            None => machine.is_lost(index),
         };
-        if machine.salvage_since().is_some() || !core.lost_entries().all(is_known) {
-            return true;
+        if machine.base().salvage_since.is_some() || !core.lost_entries().all(is_known) {
+            return;
         }
         self.losses_before = None;
-        let messages = machine.losses().messages - before.messages;
+        let messages = machine.base().losses.messages - before.messages;
         if messages > 0 {
             tracing::error!(queue = %self.queue.resource(), messages, "the queue goes on without its lost messages");
             METRICS.lost_messages.inc_by(messages);
         }
-        false
     }
 }

@@ -28,11 +28,11 @@ impl QueueReplica {
             group: self.group(),
             node: self.io.node,
             role: role.to_owned(),
-            losses: machine.losses(),
+            losses: machine.base().losses,
             reads: self.shell.core().cache().reads,
             details,
             counted_at: self.knows_counts().then_some(status.applied),
-            ..describe(machine, self.utilisation.share(now_ms)).in_group(&self.shell)
+            ..describe(&**machine, self.utilisation.share(now_ms)).in_group(&self.shell)
         })
     }
 
@@ -69,9 +69,11 @@ impl QueueReplica {
                 ..QueueReport::default()
             };
             replica.messages.deliver = self.outbox.stream_deliveries();
-            replica.gauges.memory = (size_of::<Self>() + self.early.memory()) as u64 + core.cache().bytes;
+            replica.gauges.memory = (size_of::<Self>() + self.preview.as_ref().map_or(0, |preview| preview.memory()))
+                as u64
+                + core.cache().bytes;
             replica.disk.reads = core.cache().reads;
-            report(core.machine(), replica)
+            report(&**core.machine(), replica)
         });
         // Reading the first message for its timestamp may have put its log entry into the cache. The cache is emptied
         // when a replica becomes idle, so one that is idle already must empty it again here.
@@ -104,7 +106,7 @@ impl QueueReplica {
     /// What this replica can report without a leader.
     pub(super) fn own_counts(&self) -> Option<QueueReport> {
         let replica = QueueReport { raft: Some(self.shell.status()), ..QueueReport::default() };
-        self.knows_counts().then(|| report(self.shell.core().machine(), replica))
+        self.knows_counts().then(|| report(self.machine(), replica))
     }
 
     /// Counts that lag are better than none. But only a replica that is level may call the queue empty.
@@ -126,7 +128,10 @@ impl QueueReplica {
             head_age_ms: entry.map(|(stored_ms, _)| time_ms.saturating_sub(stored_ms)),
             head_timestamp: head.as_ref().and_then(timestamp),
             cached: details.cached,
-            memory: details.memory + (size_of::<Self>() + self.early.memory()) as u64 + cache.bytes,
+            memory: (self.machine().memory()
+                + size_of::<Self>()
+                + self.preview.as_ref().map_or(0, |preview| preview.memory())) as u64
+                + cache.bytes,
         })
     }
 }

@@ -20,11 +20,6 @@ const ENTRIES_AT_ONCE: u64 = 2;
 const PROPOSE_INTERVAL_MS: u64 = 2;
 /// Publishes wait while the uncommitted entries have this size.
 const UNCOMMITTED_BYTES_MAX: u64 = 8 << 20;
-/// The size limit for what is added to a log entry at once. A single batch that is larger still gets an entry.
-const ENTRY_BYTES_MAX: usize = 1 << 20;
-/// The size limit for the log entry of a stream or an MQTT store. It is lower, because reading or keeping a single message
-/// requires the whole entry.
-const STREAM_ENTRY_BYTES_MAX: usize = 128 << 10;
 
 /// A leader's next entry, and when to propose it.
 #[derive(Default)]
@@ -112,7 +107,7 @@ impl QueueReplica {
     fn can_wait(&self) -> bool {
         !(self.proposals.is_awaited || self.proposals.is_sealed)
             && self.pending.is_empty()
-            && self.early.preview.as_ref().is_some_and(|preview| preview.has_lease_left(self.shell.core().machine()))
+            && self.preview.as_ref().is_some_and(|preview| preview.has_lease_left(self.machine().expect()))
     }
 
     fn has_room_in_log(&self) -> bool {
@@ -121,25 +116,21 @@ impl QueueReplica {
 
     /// Moves waiting batches into the next entry.
     fn fill_entry(&mut self, may_propose: bool, now_ms: u64) {
-        let has_preview = self.early.preview.is_some();
+        let has_preview = self.preview.is_some();
         if self.proposals.is_sealed || self.pending.is_empty() || !(may_propose || has_preview) {
             return;
         }
         let machine = self.shell.core().machine();
-        if machine.has_expiry_backlog(now_ms) && (machine.depends_on_ready() || self.pending.reads_ready_messages()) {
+        if machine.needs_ticks_first(now_ms, &|| self.pending.reads_ready_messages()) {
             if self.shell.core().in_flight() == 0 && !self.proposals.has_entry() {
                 self.add_to_entry(vec![system(&Command::Tick)], now_ms);
             }
             return;
         }
-        let bytes_max = if machine.stream().is_some() || machine.store().is_some() {
-            STREAM_ENTRY_BYTES_MAX
-        } else {
-            ENTRY_BYTES_MAX
-        };
+        let bytes_max = machine.entry_bytes_max();
         let all_fit = self.proposals.entry_bytes + self.pending.bytes() <= bytes_max && self.has_room_in_log();
         let batches = if may_propose || all_fit {
-            let is_throttled = machine.throttles_publishes();
+            let is_throttled = machine.base().throttles_publishes();
             if is_throttled {
                 METRICS.throttled_proposals.inc();
             }
@@ -154,7 +145,7 @@ impl QueueReplica {
         let Some((first, others)) = batches.split_first() else {
             return;
         };
-        let (proposals, preview) = (&mut self.proposals, &mut self.early.preview);
+        let (proposals, preview) = (&mut self.proposals, &mut self.preview);
         assert!(!proposals.is_sealed, "nothing is added to a sealed entry");
         let mut to_add = &batches[..];
         if !proposals.has_entry() {

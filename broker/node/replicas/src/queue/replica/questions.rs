@@ -5,7 +5,6 @@ use warren_directory::directory::Inbound;
 
 use super::backup::Served;
 use super::{Log, QueueReplica};
-use crate::queue::browse::{browse, first_entry};
 
 /// How many questions may wait for the disk. Beyond that the oldest gets no answer, as if it had timed out.
 const WAITING_MAX: usize = 1_024;
@@ -16,7 +15,7 @@ impl QueueReplica {
         let machine = self.shell.core().machine();
         let first = match &question {
             Inbound::Describe { in_detail: true, .. } => machine.approximate_head().map(|at| at.index),
-            Inbound::Browse { from, .. } if self.role == Role::Leader => first_entry(machine, *from),
+            Inbound::Browse { from, .. } if self.role == Role::Leader => self.driver.first_entry(&**machine, *from),
             _ => None,
         };
         self.answer(first, question, now_ms)
@@ -39,12 +38,12 @@ impl QueueReplica {
             Inbound::Describe { in_detail, answer } => drop(answer.send(self.describe(in_detail, now_ms)?)),
             Inbound::Browse { from, answer } if self.role == Role::Leader => {
                 let mut log = Log::of(&mut self.shell);
-                let part = browse(&mut log, from);
+                let part = self.driver.browse(&mut log, from);
                 log.end()?;
                 drop(answer.send(part));
             }
-            Inbound::ListStore { query, answer } if self.role == Role::Leader => {
-                drop(answer.send(query.read(self.shell.core().machine())));
+            Inbound::Query { question, answer } if self.role == Role::Leader => {
+                drop(self.machine().query(&question).map(|found| answer.send(found)));
             }
             Inbound::Backup { id, step, answer } if self.serves_backups() => match self.back_up(id, step, now_ms)? {
                 Served::Done(outcome, record) => drop(answer.send((outcome, record))),

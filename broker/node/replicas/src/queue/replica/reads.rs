@@ -4,7 +4,7 @@
 use std::collections::VecDeque;
 
 use warren_cluster::group::{Error, Role};
-use warren_machines::queue::machine::Effect;
+use warren_machines::base::Effect;
 use warren_proto::queue;
 use warren_proto::record::SessionId;
 
@@ -19,9 +19,9 @@ impl QueueReplica {
         let core = self.shell.core_mut();
         let time_ms = core.next_meta(now_ms).time_ms;
         // The answer must take into account all commands that have arrived before the read.
-        let stats = match &self.early.preview {
+        let stats = match &self.preview {
             _ if self.role != Role::Leader || !self.pending.is_empty() || self.answers.len() >= RESYNCS_MAX => None,
-            Some(preview) => preview.read(core.machine(), session, read, time_ms),
+            Some(preview) => preview.read(core.machine().expect(), session, read, time_ms),
             None => core.machine().read(session, read, time_ms).filter(|_| is_idle),
         };
         let answer = Effect::answer(session, read, stats);
@@ -29,7 +29,7 @@ impl QueueReplica {
             return self.answers.push_front((0, answer));
         }
         if read.is_get {
-            core.machine_mut().count_empty_get();
+            core.machine_mut().base_mut().local_totals.got_empty += 1;
         }
         self.answers.push_back((core.confirm_leadership(), answer));
     }

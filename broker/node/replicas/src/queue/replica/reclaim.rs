@@ -4,7 +4,7 @@
 //! Each replica decides alone, because compaction does not change the replicated state.
 
 use warren_cluster::group::{GroupCore, Options};
-use warren_machines::queue::machine::QueueMachine;
+use warren_machines::base::AnyMachine;
 
 /// A log of at most this size, one block of a disk, is left alone.
 pub const IDLE_LOG_BYTES_MAX: u64 = 4 << 10;
@@ -32,7 +32,7 @@ impl Reclaim {
     }
 
     /// Sets the timer if there is something to reclaim. Must be called after entries were applied.
-    pub(super) fn schedule(&mut self, core: &GroupCore<QueueMachine>, now_ms: u64) {
+    pub(super) fn schedule(&mut self, core: &GroupCore<AnyMachine>, now_ms: u64) {
         let is_urgent = core.uncompacted_bytes() > self.urgent_bytes || core.has_freed_entries();
         let due_ms = now_ms + self.after_ms / if is_urgent { URGENCY } else { 1 };
         let is_sooner = self.due_ms().is_none_or(|planned_ms| due_ms < planned_ms);
@@ -42,7 +42,7 @@ impl Reclaim {
     }
 
     /// Reclaims space if that is due. A poll of the group must follow.
-    pub(super) fn wake(&mut self, core: &mut GroupCore<QueueMachine>, now_ms: u64) {
+    pub(super) fn wake(&mut self, core: &mut GroupCore<AnyMachine>, now_ms: u64) {
         if let Some((_, snapshot_index)) = self.due.take_if(|(due_ms, _)| *due_ms <= now_ms) {
             let is_growing = core.status().snapshot_index > snapshot_index;
             core.reclaim(!is_growing && is_mostly_garbage(core));
@@ -52,7 +52,7 @@ impl Reclaim {
 
 /// Whether the uncompacted log is more than twice as large as the queue's messages and its snapshot. Then taking a
 /// snapshot costs less than it frees, and sending one to a replica that was away costs less than sending that log.
-fn is_mostly_garbage(core: &GroupCore<QueueMachine>) -> bool {
+fn is_mostly_garbage(core: &GroupCore<AnyMachine>) -> bool {
     // An estimate may miss one large entry among many small ones, so it does not show that the log is small.
     let tolerated = if core.has_retained_entries() { 0 } else { IDLE_LOG_BYTES_MAX };
     core.uncompacted_bytes() > tolerated + 2 * core.machine().log_bytes()

@@ -20,7 +20,7 @@ impl QueueReplica {
         }
         let mut asked: std::collections::BTreeMap<(NodeId, u64), Vec<u64>> = std::collections::BTreeMap::new();
         let mut gone = Vec::new();
-        for session in self.shell.core().machine().sessions() {
+        for session in self.shell.core().machine().base().sessions() {
             if only.is_some_and(|only| only != session.node) {
                 continue;
             }
@@ -46,7 +46,7 @@ impl QueueReplica {
         let has_ended = |session: SessionId| session.node == node && session.incarnation <= incarnation;
         // Batches that are not applied yet could still create a session of an ended process.
         let is_busy = self.has_unproposed() || self.shell.core().in_flight() > 0;
-        if is_busy || self.shell.core().machine().sessions().any(has_ended) {
+        if is_busy || self.shell.core().machine().base().sessions().any(has_ended) {
             self.pending.push(system(&Command::NodeDown { node, incarnation }));
         }
     }
@@ -62,7 +62,7 @@ impl QueueReplica {
         self.unreachable_nodes.became_leader();
         let peers = self.io.transport.peers();
         let is_up = |node| peers.iter().any(|(peer, state)| *peer == node && state.is_up());
-        for session in self.shell.core().machine().sessions() {
+        for session in self.shell.core().machine().base().sessions() {
             if session.node != self.io.node && !is_up(session.node) {
                 self.unreachable_nodes.insert(session.node, now_ms);
             }
@@ -76,7 +76,7 @@ impl QueueReplica {
             return;
         };
         for node in self.unreachable_nodes.timed_out(disconnected_timeout_ms, now_ms) {
-            let sessions = self.shell.core().machine().sessions();
+            let sessions = self.shell.core().machine().base().sessions();
             let incarnations = sessions.filter(|session| session.node == node);
             let known = incarnations.map(|session| session.incarnation).max();
             if let Some(incarnation) = known.or_else(|| self.possible_incarnation(node)) {

@@ -7,13 +7,12 @@ use bytes::Bytes;
 use warren_cluster::group::panic_if_told;
 use warren_directory::clock::now_ms;
 use warren_directory::contain::contain;
-use warren_directory::directory::{Directory, Inbound};
+use warren_directory::directory::Inbound;
 use warren_directory::fairness::Turn;
 use warren_directory::mailbox::start_registered;
-use warren_directory::metadata::MetadataClient;
 use warren_machines::metadata::Queue;
 
-use super::{Pool, TransientQueue};
+use super::TransientQueue;
 use crate::queue::timer::{HasTimer, QueueTimer};
 
 /// The actor around a transient queue's core.
@@ -30,15 +29,13 @@ impl TransientActor {
     pub fn start(
         arbiter: &ArbiterHandle,
         queue: Arc<Queue>,
-        directory: Arc<Directory>,
-        metadata: MetadataClient,
-        pool: Arc<Pool>,
+        open: impl FnOnce(Arc<Queue>, u64) -> TransientQueue + Send + 'static,
         panics_on: Option<Bytes>,
         register: impl FnOnce(Addr<Self>),
     ) {
         let (capacity, turn) = crate::queue::allowance(&queue);
         start_registered(arbiter, capacity, register, move |_| Self {
-            core: TransientQueue::new(queue, directory, metadata, pool, now_ms()),
+            core: open(queue, now_ms()),
             timer: QueueTimer::default(),
             turn,
             panics_on,

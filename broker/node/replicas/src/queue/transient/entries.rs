@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::task::Poll;
 
 use bytes::Bytes;
-use warren_machines::queue::machine::LogRef;
+use warren_machines::base::LogRef;
 use warren_proto::record::parts;
 
 use super::paging::Hole;

@@ -18,7 +18,7 @@ const ASK_AGAIN_TICKS: u32 = 10;
 /// A leader hands the metadata over if the others hear a node for this long that it does not. That node learns of changes
 /// only from the leader, and is not ready after 5 s without them.
 const DISPUTE_TICKS: u32 = 3 * ASK_AGAIN_TICKS;
-/// An unreachable node's MQTT inboxes are deleted after five seconds, because every publish to them waits, and their
+/// An unreachable node's inboxes are deleted after five seconds, because every publish to them waits, and their
 /// bindings can be wide.
 pub(super) const INBOX_TICKS: u32 = 50;
 

@@ -19,11 +19,12 @@ use warren_directory::alarms::ActiveAlarms;
 use warren_directory::direct_reply::{Registry, Reply, Token};
 use warren_directory::directory::{Leader, NotSent, SessionEvent};
 use warren_machines::auth::{Algorithm, BackendKind, Denial, PasswordHash, Principal, Question, Remote, Rights};
+use warren_machines::base::{self as machine, MessageMachine as _};
+use warren_machines::client::ChannelId;
 use warren_machines::metadata::{
     self, AddUser, Bootstrap, Change, MetadataMachine, NodeIncarnation, Outcome, Request, SetPermissions, View,
 };
-use warren_machines::queue::client::ChannelId;
-use warren_machines::queue::machine::{self, QueueMachine};
+use warren_machines::queue::QueueMachine;
 use warren_proto::queue::Resync;
 use warren_proto::record::{Command, Events, SessionId, system};
 use warren_replicas::queue;

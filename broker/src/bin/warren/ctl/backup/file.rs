@@ -16,7 +16,7 @@ use prost::Message as _;
 use warren_proto::backup::{Record, record::Kind};
 
 const MAGIC: [u8; 8] = *b"WARRENBK";
-const VERSION: u32 = 1;
+const VERSION: u32 = 2;
 
 /// Why a file is not a usable backup. The texts follow the file's name.
 #[derive(Debug, thiserror::Error)]

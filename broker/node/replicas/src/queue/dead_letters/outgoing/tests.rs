@@ -1,4 +1,4 @@
-use warren_machines::queue::machine::LogRef;
+use warren_machines::base::LogRef;
 use warren_model::types::Properties;
 use warren_proto::record::{BatchWriter, Command, Origin, Publish, SessionId, batches, put_short_string};
 

@@ -1,0 +1,405 @@
+//! What the state machines of queues, streams and protocols' stores have in common.
+//!
+//! A replica of a durable queue applies its log entries to a machine; a transient queue applies each mailbox message to
+//! one. A machine has no actors, disk or clock, and does not know which replica leads. It does not keep message bodies: it
+//! remembers where in the log each message is (see [`LogRef`]).
+//!
+//! ```text
+//!   a replica ──▶ MessageMachine ──▶ Rules, which each machine implements
+//!                       └──────────────┴──▶ Base: sessions, consumers, live entries, dead letters, losses, backups
+//! ```
+//!
+//! Invariants, after every command:
+//! - A message is removed only with a reason: see `base/exits.rs`.
+//! - Each command of a session is applied once and in order, even if it arrives several times. A dead letter from
+//!   another queue is also accepted once.
+//! - The machine remembers that it refused a publish until the publisher's session has received the refusal.
+
+pub mod backup;
+pub(crate) mod block_map;
+mod bounds;
+mod browse;
+pub(crate) mod commands;
+mod configure;
+pub(crate) mod consumers;
+mod credit;
+mod dead_letters;
+pub(crate) mod entries;
+mod events;
+pub(crate) mod exits;
+mod live_entries;
+pub mod loss;
+mod machine;
+pub(crate) mod modified;
+mod received_origins;
+mod rules;
+pub(crate) mod sessions;
+mod slab;
+pub mod snapshot;
+mod stats;
+
+use std::collections::{BTreeMap, VecDeque};
+use std::ops::Range;
+
+use bytes::Bytes;
+use warren_proto::machine::{Meta, Stamp};
+use warren_proto::queue::reply::Kind as ReplyKind;
+use warren_proto::record::{Command, NumberRange, SessionId, Stored};
+use warren_proto::{queue, version};
+
+use self::backup::Cut;
+pub use self::bounds::Bounds;
+pub use self::browse::{BrowseFrom, BrowsedMessage, BrowsedPart, Listed, MessageState};
+use self::consumers::{ActiveConsumers, Consumers};
+pub use self::consumers::{UNWRITTEN_BYTES_MAX, UNWRITTEN_MAX};
+pub(crate) use self::dead_letters::DeadLetters;
+pub use self::dead_letters::{DeadLetter, Reason, Route};
+pub use self::exits::{Balance, Gone, Leaving};
+use self::live_entries::LiveEntries;
+pub use self::loss::Losses;
+pub use self::machine::{AnyMachine, MessageMachine};
+pub use self::modified::Modified;
+pub(crate) use self::received_origins::ReceivedOrigins;
+pub use self::rules::{Arrival, Holder, Rules};
+use self::slab::Slab;
+pub use self::stats::{Cached, ConsumerRow, Details, LocalTotals, Stats, Totals};
+pub use crate::queue_settings::{Arguments, DelayedRetry, Kind, Overflow};
+
+/// How many ended sessions the machine remembers. It ignores batches of these sessions that arrive late; otherwise such
+/// a batch would create the session again.
+const ENDED_SESSIONS_MAX: usize = 64;
+/// The machine forgets that it refused a publish once the session's sequence numbers are this far beyond it. A session
+/// never gets so far ahead of the replies that it has received.
+pub const REFUSED_WINDOW: u64 = 1 << 16;
+
+/// The consumer number in deliveries that are copies of messages, and answer a call. No session counts so far.
+pub const COPIES: u32 = u32::MAX;
+
+/// Approximate overhead of an entry in a BTreeMap, in bytes.
+pub(crate) const TREE_ENTRY: usize = 16;
+
+/// The highest priority of a quorum queue; the lowest is 0.
+const QUORUM_PRIORITY_MAX: u8 = 31;
+/// The priority of a message without the priority property in a quorum queue.
+const QUORUM_DEFAULT_PRIORITY: u8 = 4;
+
+/// The queue's settings. Those from its declaration are the same on every replica; a policy can change some of them
+/// later, with a command in the log: see `configure.rs`.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Config {
+    /// The queue type.
+    pub kind: Kind,
+    /// The queue is deleted when its last consumer ends. A queue that never had a consumer stays.
+    pub auto_delete: bool,
+    /// What the queue's arguments and policies set.
+    pub settings: Arguments,
+    pub bounds: Bounds,
+}
+
+impl Config {
+    pub(crate) fn default_priority(&self) -> u8 {
+        match self.kind {
+            Kind::Classic | Kind::Stream => 0,
+            Kind::Quorum => QUORUM_DEFAULT_PRIORITY,
+        }
+    }
+
+    /// The priority level for a message with this priority property.
+    pub(crate) fn level(&self, priority: Option<u8>) -> Option<u8> {
+        let max = match self.kind {
+            Kind::Classic => self.settings.priority_max?,
+            Kind::Quorum => QUORUM_PRIORITY_MAX,
+            Kind::Stream => return None,
+        };
+        priority.map(|priority| priority.min(max))
+    }
+
+    /// Whether the outcome of a publish depends on the ready messages, because of a length limit or deduplication. If
+    /// so, all expired messages must be removed first.
+    pub(crate) fn depends_on_ready(&self) -> bool {
+        self.settings.len_max.is_some() || self.settings.bytes_max.is_some() || self.settings.deduplicates
+    }
+
+    fn active_consumers(&self) -> ActiveConsumers {
+        if self.settings.single_active_consumer {
+            let preempts = self.kind == Kind::Quorum;
+            ActiveConsumers::Single { preempts }
+        } else {
+            ActiveConsumers::All
+        }
+    }
+}
+
+/// A reference to a message in the log: its publish payload is at `offset..offset + len` in the payload of the log
+/// entry at `index`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+pub struct LogRef {
+    /// The log index of the entry.
+    pub index: u64,
+    /// The offset in the entry's payload, in bytes.
+    pub offset: u32,
+    /// The length of the publish payload in bytes.
+    pub len: u32,
+}
+
+impl LogRef {
+    /// The message's bytes in the entry's payload.
+    pub fn range(&self) -> Range<usize> {
+        self.offset as usize..self.offset as usize + self.len as usize
+    }
+}
+
+/// What the leader has to do after the machine has applied a command. An effect can be performed twice or, if the
+/// leader fails, never; sessions use the sequence numbers to ignore duplicates.
+///
+/// The leader must perform the effects before it deletes the log entries that [`MessageMachine::take_freed`] returns: a
+/// basic.get without acknowledgement delivers a message that the queue has already removed.
+#[derive(Clone, Debug, PartialEq)]
+pub enum Effect {
+    /// The machine has applied all commands of the session up to `upto`. The publishes among them are confirmed, except
+    /// those that are reported as refused.
+    Applied {
+        /// The session whose commands were applied.
+        session: SessionId,
+        /// The sequence number of the last applied command.
+        upto: u64,
+    },
+    /// The queue refused these publishes, or could not decode these commands. Sent again with every [`Effect::Applied`]
+    /// until the session has acknowledged it with [`Command::RepliesReceived`].
+    Refused {
+        /// The session whose commands were refused.
+        session: SessionId,
+        /// The sequence numbers of the commands.
+        range: NumberRange,
+    },
+    /// A reply to a command.
+    Reply {
+        /// The session that receives the reply.
+        session: SessionId,
+        /// The command's sequence number; 0 if the reply answers no command.
+        seq: u64,
+        reply: queue::Reply,
+    },
+    /// Delivers a message to a session. The fields are those of [`warren_proto::record::Delivery`].
+    Deliver {
+        /// The session to deliver to.
+        session: SessionId,
+        /// The session's number for the consumer; 0 for a basic.get.
+        consumer: u32,
+        /// The number of this delivery to the consumer, counted from 1 without gaps; 0 for a basic.get.
+        delivery_id: u64,
+        /// For a basic.get, the sequence number of the command. For a stream, the offset at which the consumer's
+        /// previous delivery left off, so that the session can detect a missed delivery. Otherwise 0.
+        get_seq: u64,
+        /// The message's number in the queue. In a stream, its offset.
+        seq: u64,
+        /// Whether the message was delivered before.
+        redelivered: bool,
+        /// Whether the delivery is not committed yet. Only a [`Preview`](crate::queue::Preview) sets this.
+        is_early: bool,
+        /// How often the message was delivered before.
+        acquired: u32,
+        /// How many earlier deliveries of the message failed.
+        failed: u32,
+        /// What consumers have added to the message.
+        modified: Option<Modified>,
+        /// Where the message is in the log.
+        log_ref: LogRef,
+    },
+    /// The machine ignored a batch because earlier commands of the session are missing. The session has to send
+    /// everything again from `expected`. If `expected` is 1 although the session has sent commands before, the machine
+    /// was told that the session had ended.
+    Gap {
+        /// The session that must resend its commands.
+        session: SessionId,
+        /// The sequence number of the first missing command.
+        expected: u64,
+    },
+    /// The machine has applied the end of a session, so the session's node can stop resending that notice.
+    SessionEnded {
+        /// The session that ended.
+        session: SessionId,
+    },
+    /// The queue has cancelled a consumer, because it did not settle a message in time or because its node was
+    /// unreachable or down, and has requeued the messages concerned.
+    ConsumerTimedOut {
+        /// The consumer's session.
+        session: SessionId,
+        /// The session's number for the consumer.
+        consumer: u32,
+    },
+    /// The queue was deleted, has expired, or was auto-deleted. Only its dead letters are left.
+    QueueEnded,
+    /// The machine does not keep this message. Its driver passes it on.
+    FanOut(LogRef),
+    /// The machine leaves this call to its driver, which has to answer. It may be repeated until then.
+    Called { session: SessionId, seq: u64, request: Bytes },
+}
+
+#[derive(Clone, Debug, Default, serde::Serialize, serde::Deserialize)]
+pub(crate) struct Session {
+    pub(crate) id: SessionId,
+    /// The sequence number of the session's last applied command.
+    pub(crate) last_seq: u64,
+    /// Sequence numbers of refused publishes, ascending. An entry is removed once the session has received the refusal.
+    pub(crate) refused: Vec<NumberRange>,
+    /// The slots of the session's consumers, by the session's number for them. Includes cancelled consumers that still
+    /// have unsettled deliveries.
+    #[serde(skip)]
+    pub(crate) consumers: BTreeMap<u32, u32>,
+}
+
+/// The state that every machine has. A session or a consumer is named by its *slot* here.
+#[derive(Clone, Debug)]
+pub struct Base {
+    /// The settings in force.
+    pub config: Config,
+    /// The settings that the queue was declared with.
+    pub declared: Config,
+    /// The version of `config`; 0 if `config` equals `declared`.
+    pub config_version: u64,
+    /// Whether the queue was deleted. Only its dead letters are left then.
+    pub ended: bool,
+    pub(crate) sessions: Slab<Session>,
+    pub(crate) session_slots: BTreeMap<SessionId, u32>,
+    pub(crate) consumers: Consumers,
+    pub live_entries: LiveEntries,
+    /// The most recently ended sessions, oldest first.
+    pub(crate) ended_sessions: VecDeque<SessionId>,
+    /// For each node, the newest session that ended because the node was down. The node's process may still run, and send
+    /// a session's first batch again: it must not be applied a second time, for that session or an older one.
+    ended_with_node: BTreeMap<u64, SessionId>,
+    pub(crate) dead_letters: DeadLetters,
+    pub(crate) received_origins: ReceivedOrigins,
+    /// The term of the last entry; 0 before the first one.
+    pub term: u64,
+    /// The time of the entry that is being applied, in milliseconds since 1970.
+    pub now_ms: u64,
+    /// The highest entry version that the machine has seen.
+    version: u16,
+    /// The entry with which a salvage began: see `base/loss.rs`.
+    pub salvage_since: Option<u64>,
+    pub losses: Losses,
+    pub totals: Totals,
+    /// `totals` at the time when this replica started.
+    pub initial_totals: Totals,
+    pub local_totals: LocalTotals,
+    /// The cuts of the backups in progress, by their ids.
+    pub(crate) cuts: BTreeMap<u64, Cut>,
+    /// The changes of cuts that wait for the end of the entry that is being applied.
+    pub(crate) cut_changes: Vec<queue::ChangeCut>,
+}
+
+impl Base {
+    fn new(config: Config) -> Self {
+        Self {
+            consumers: Consumers::new(config.active_consumers()),
+            declared: config.clone(),
+            config,
+            config_version: 0,
+            ended: false,
+            sessions: Slab::new(),
+            session_slots: BTreeMap::new(),
+            live_entries: LiveEntries::default(),
+            ended_sessions: VecDeque::new(),
+            ended_with_node: BTreeMap::new(),
+            dead_letters: DeadLetters::new(),
+            received_origins: ReceivedOrigins::default(),
+            term: 0,
+            now_ms: 0,
+            version: version::FIRST,
+            salvage_since: None,
+            losses: Losses::default(),
+            totals: Totals::default(),
+            initial_totals: Totals::default(),
+            local_totals: LocalTotals::default(),
+            cuts: BTreeMap::new(),
+            cut_changes: Vec::new(),
+        }
+    }
+
+    /// Takes an entry's index, term and time. Returns whether the entry is the first of a new leader.
+    #[inline]
+    pub fn open_entry(&mut self, meta: &Meta) -> bool {
+        self.live_entries.open(meta.index);
+        let has_new_leader = self.term > 0 && self.term != meta.term;
+        (self.now_ms, self.term) = (meta.time_ms, meta.term);
+        self.version = self.version.max(meta.version);
+        has_new_leader
+    }
+
+    /// The version and the time of the last applied entry.
+    pub fn stamp(&self) -> Stamp {
+        Stamp { version: self.version, time_ms: self.now_ms }
+    }
+
+    /// The session in this slot.
+    #[inline]
+    pub fn session(&self, slot: u32) -> SessionId {
+        self.sessions[slot].id
+    }
+
+    /// The sessions that have sent commands and have not ended, ascending.
+    pub fn sessions(&self) -> impl Iterator<Item = SessionId> {
+        self.session_slots.keys().copied()
+    }
+
+    /// The sequence number of a session's last applied command; 0 if the session is unknown.
+    pub fn last_seq(&self, session: SessionId) -> u64 {
+        self.session_slots.get(&session).map_or(0, |slot| self.sessions[*slot].last_seq)
+    }
+
+    /// The command that started the consumer; `None` if there is no such consumer or it was cancelled.
+    pub fn attached(&self, session: SessionId, consumer: u32) -> Option<&queue::Attach> {
+        let session = &self.sessions[*self.session_slots.get(&session)?];
+        let consumer = self.consumers.get(*session.consumers.get(&consumer)?);
+        (!consumer.cancelled).then_some(&consumer.attach)
+    }
+
+    pub fn reply(&self, slot: u32, seq: u64, kind: ReplyKind, out: &mut Vec<Effect>) {
+        let session = self.sessions[slot].id;
+        out.push(Effect::Reply { session, seq, reply: queue::Reply { kind: Some(kind) } });
+    }
+
+    /// Whether a message of the entry at `index` is no repeat of one from another queue. It counts as received from now on.
+    #[inline]
+    pub fn is_new(&mut self, message: &Stored<'_>, index: u64) -> bool {
+        let origin = message.origin.filter(|_| !message.is_moved);
+        let is_new = origin.is_none_or(|origin| !self.received_origins.contains(&origin));
+        self.received_origins.record(origin.filter(|_| is_new), index);
+        is_new
+    }
+
+    /// Refuses the publish or the call with this sequence number.
+    pub fn record_refused(&mut self, slot: u32, seq: u64) {
+        let refused = &mut self.sessions[slot].refused;
+        NumberRange::push(refused, seq);
+        refused.retain(|range| range.first + u64::from(range.len) + REFUSED_WINDOW > seq);
+    }
+
+    /// Answers a command of a session as a machine does that hands no message over. Returns false if a session must not
+    /// send it.
+    fn answer_without_messages(&self, slot: u32, seq: u64, command: &Command<'_>, out: &mut Vec<Effect>) -> bool {
+        match command {
+            Command::Get(_) => self.reply(slot, seq, ReplyKind::GetEmpty(queue::GetEmpty {}), out),
+            Command::Purge => self.reply(slot, seq, ReplyKind::Purged(queue::Purged { count: 0 }), out),
+            Command::Receipts(_) => self.reply(slot, seq, ReplyKind::Unreleased(Box::default()), out),
+            Command::Room(_) => self.reply(slot, seq, ReplyKind::Room(queue::Room { is_full: false }), out),
+            Command::Settle { .. } | Command::Modify(_) | Command::Claims(_) | Command::Fenced(_) => {}
+            _ => return false,
+        }
+        true
+    }
+}
+
+/// Merges adjacent and overlapping ranges. `parts` must be ascending.
+pub(crate) fn joined(parts: impl Iterator<Item = Range<u64>>) -> Vec<Range<u64>> {
+    let mut ranges: Vec<Range<u64>> = Vec::new();
+    for part in parts {
+        match ranges.last_mut() {
+            Some(range) if range.end >= part.start => range.end = range.end.max(part.end),
+            _ => ranges.push(part),
+        }
+    }
+    ranges
+}

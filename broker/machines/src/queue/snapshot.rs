@@ -1,0 +1,134 @@
+//! A queue's part of a snapshot: see `base/snapshot.rs`.
+
+use super::attribute_index::Attributes;
+use super::ready::Level;
+use super::{QueueMachine, Unacked};
+use crate::base::LogRef;
+use crate::base::snapshot::{Error, Positions, Reader, Writer, ensure};
+
+impl QueueMachine {
+    pub(super) fn write(&self, out: &mut Writer, positions: &Positions) {
+        out.put((self.last_used_ms, self.next_timeout_ms, &self.receipts));
+        out.put((self.lease.messages, self.lease.speculates, self.doubted_term, &self.handover));
+        self.write_messages(out);
+        self.base.session_slots.values().for_each(|slot| out.put(self.receivers[*slot]));
+        out.list(self.unacked.iter().map(|(seq, unacked)| {
+            let consumer = positions.consumers.get(&unacked.consumer).copied().unwrap_or(Unacked::GET);
+            (seq, Unacked { session: positions.sessions[&unacked.session], consumer, ..*unacked })
+        }));
+        out.list(self.attribute_index.iter());
+        out.list(self.attribute_index.all_modified().iter());
+    }
+
+    pub(super) fn read_all(&mut self, input: &mut Reader<'_>) -> Result<(), Error> {
+        (self.last_used_ms, self.next_timeout_ms, self.receipts) = input.take()?;
+        (self.lease.messages, self.lease.speculates, self.doubted_term, self.handover) = input.take()?;
+        self.read_messages(input)?;
+        self.read_holders(input)?;
+        self.read_attributes(input)
+    }
+
+    /// Writes the messages that no session holds.
+    fn write_messages(&self, out: &mut Writer) {
+        out.put(self.ready.levels().count());
+        self.ready.levels().for_each(|(priority, level)| write_dense(priority, level, out));
+        out.list(self.ready.levels().flat_map(|(_, level)| level.sparse()));
+        out.list(self.delayed.iter());
+    }
+
+    fn read_messages(&mut self, input: &mut Reader<'_>) -> Result<(), Error> {
+        for _ in 0..input.take::<usize>()? {
+            self.read_dense(input)?;
+        }
+        while let Some((seq, message)) = input.item()? {
+            ensure(self.is_vacant(seq), "requeued message")?;
+            self.ready.requeue(seq, message);
+        }
+        while let Some((seq, delayed)) = input.item()? {
+            ensure(self.is_vacant(seq), "delayed message")?;
+            self.delayed.insert(seq, delayed);
+        }
+        Ok(())
+    }
+
+    /// Reads what [`write_dense`] has written. Each message and each tombstone takes at least one byte of the snapshot,
+    /// which bounds the memory that a damaged snapshot can claim.
+    fn read_dense(&mut self, input: &mut Reader<'_>) -> Result<(), Error> {
+        let (priority, first, next_seq) = input.take()?;
+        ensure(first <= next_seq && self.ready.restore_level(priority, first), "numbers")?;
+        let mut index = 0_u64;
+        for _ in first..next_seq {
+            let Some((distance, offset, len)) = input.take()? else {
+                ensure(self.ready.restore_tombstone(priority), "entry")?;
+                continue;
+            };
+            index = index.checked_add(distance).filter(|index| *index > 0).ok_or(Error::Invalid("entry"))?;
+            self.ready.push(LogRef { index, offset, len }, Some(priority));
+        }
+        ensure(self.ready.is_level_valid(priority), "entry")
+    }
+
+    /// Reads what the queue knows of the sessions, and the messages that they hold.
+    fn read_holders(&mut self, input: &mut Reader<'_>) -> Result<(), Error> {
+        for slot in 0..self.base.session_slots.len() as u32 {
+            self.receivers[slot] = input.take()?;
+        }
+        let consumers = self.base.consumers.in_order();
+        for (_, consumer) in &consumers {
+            ensure(consumer.attach.is_suspended == (self.receivers[consumer.session].unfenced_term > 0), "consumer")?;
+        }
+        let consumers = consumers.len() as u32;
+        while let Some((seq, unacked)) = input.item::<(u64, Unacked)>()? {
+            ensure(self.is_vacant(seq) && self.base.sessions.get(unacked.session).is_some(), "unacked message")?;
+            if unacked.consumer < consumers {
+                let holder = self.base.consumers.get_mut(unacked.consumer);
+                holder.unsettled += 1;
+                ensure(holder.session == unacked.session, "unacked message")?;
+                ensure(unacked.delivery > 0 && unacked.delivery.max(holder.unsettled) <= holder.last_id, "deliveries")?;
+            } else {
+                ensure(unacked.consumer == Unacked::GET && unacked.delivered_ms == 0, "unacked message")?;
+            }
+            self.add_unacked(seq, unacked);
+        }
+        Ok(())
+    }
+
+    fn read_attributes(&mut self, input: &mut Reader<'_>) -> Result<(), Error> {
+        let mut last_seq = 0;
+        while let Some((seq, attributes)) = input.item::<(u64, Attributes)>()? {
+            ensure(seq > last_seq && self.has_message(seq), "attributes")?;
+            ensure(!self.attribute_index.has_key(attributes.key), "key")?;
+            self.attribute_index.add(seq, attributes);
+            if self.ready.contains(seq) {
+                self.attribute_index.mark_ready(seq);
+            }
+            last_seq = seq;
+        }
+        while let Some((seq, modified)) = input.item()? {
+            ensure(self.has_message(seq), "annotations")?;
+            self.attribute_index.set_modified(seq, modified);
+        }
+        Ok(())
+    }
+
+    fn has_message(&self, seq: u64) -> bool {
+        self.ready.contains(seq) || self.unacked.get(seq).is_some() || self.delayed.contains(seq)
+    }
+
+    /// Whether a message that was delivered can have this number, and no message has it yet.
+    fn is_vacant(&self, seq: u64) -> bool {
+        self.ready.is_valid_seq(seq) && self.ready.was_delivered(seq) && !self.has_message(seq)
+    }
+}
+
+/// Writes the messages of one priority that were never delivered, with `None` for a tombstone. They are most of a long
+/// queue and in log order, so each has only the distance to the log index before it.
+fn write_dense(priority: u8, level: &Level, out: &mut Writer) {
+    out.put((priority, level.dense_first(), level.next_seq()));
+    let mut last = 0;
+    for log_ref in level.dense() {
+        out.put(
+            log_ref.map(|&LogRef { index, offset, len }| (index - std::mem::replace(&mut last, index), offset, len)),
+        );
+    }
+}

@@ -1,0 +1,63 @@
+//! MQTT's metrics for Prometheus.
+
+use std::sync::LazyLock;
+
+use futures_util::future::join_all;
+use prometheus::IntCounter;
+use warren_admin::Admin;
+use warren_cluster::metrics::register;
+use warren_management::protocols::VhostMetric;
+
+use crate::names::STORE;
+use crate::store::{StorePage, StoreQuery};
+
+/// They count for the whole process.
+pub(crate) struct Metrics {
+    pub(crate) dropped_messages: IntCounter,
+    pub(crate) slow_subscribers: IntCounter,
+    pub(crate) rewritten_bytes: IntCounter,
+}
+
+pub(crate) static METRICS: LazyLock<Metrics> = LazyLock::new(|| {
+    let counter = |name, help| register(IntCounter::new(name, help));
+    Metrics {
+        dropped_messages: counter(
+            "warren_mqtt_dropped_messages_total",
+            "Messages with QoS 0 that a clean session's client was too slow for",
+        ),
+        slow_subscribers: counter(
+            "warren_mqtt_slow_subscribers_total",
+            "Clean sessions that were ended, because their clients were too slow for messages with QoS 1 or 2",
+        ),
+        rewritten_bytes: counter(
+            "warren_mqtt_rewritten_bytes_total",
+            "Wills and retained messages that were written again, to free their old log entries",
+        ),
+    }
+});
+
+/// The totals of the stores that this node leads. Memory is not summed: each store has its own limit.
+pub(crate) async fn of_stores(admin: &Admin) -> Vec<VhostMetric> {
+    let (catalog, query) = (admin.catalog(), StoreQuery::default());
+    let asked = catalog
+        .vhosts()
+        .filter_map(|vhost| catalog.store(&vhost.name, STORE))
+        .map(|store| async { Some((store.vhost.clone(), admin.query_here::<StorePage>(store.group, &query).await?)) });
+    let stores = Vec::from_iter(join_all(asked).await.into_iter().flatten());
+    let metric = |name, help, combine: fn(u64, u64) -> u64, read: fn(&StorePage) -> u64| {
+        let values = stores.iter().map(|(vhost, store)| (vhost.clone(), read(store))).collect();
+        VhostMetric { name, help, values, combine }
+    };
+    let sum = |name, help, read| metric(name, help, u64::saturating_add, read);
+    let max = |name, help, read| metric(name, help, u64::max, read);
+    vec![
+        sum("warren_mqtt_sessions", "MQTT sessions, with or without a connection", |of| of.sessions_len as u64),
+        sum("warren_mqtt_retained_messages", "Retained MQTT messages", |of| of.retained_len as u64),
+        max("warren_mqtt_retained_memory_bytes", "Memory for the index of retained messages", |of| {
+            of.accounts.retained
+        }),
+        max("warren_mqtt_sessions_memory_bytes", "Memory for sessions without a connection", |of| of.accounts.sessions),
+        max("warren_mqtt_wills_memory_bytes", "Memory for wills that wait for their queues", |of| of.accounts.wills),
+        max("warren_mqtt_memory_limit_bytes", "The limit for each of the three kinds of memory", |of| of.account_max),
+    ]
+}

@@ -1,0 +1,36 @@
+//! The list of protocols. Nothing else in the program names one.
+
+use std::sync::LazyLock;
+
+use warren_admin::protocols::Protocols;
+use warren_protocol::Descriptor;
+use warren_replicas::queue::Kinds;
+use warren_session::session::Offer;
+
+/// Of those that share a port, the first one answers a header that none knows.
+pub(crate) static ALL: &[Descriptor] = &[
+    Descriptor::of(warren_amqp091::OFFER),
+    Descriptor::of(warren_amqp10::OFFER),
+    #[cfg(feature = "mqtt")]
+    warren_mqtt::DESCRIPTOR,
+];
+
+/// The protocols of AMQP's ports.
+pub(crate) static SHARING: LazyLock<Vec<Offer>> =
+    LazyLock::new(|| ALL.iter().filter(|protocol| protocol.ports.is_none()).map(|protocol| protocol.offer).collect());
+
+/// Makes the protocols' options, commands, routes and metrics known. The program must do this first.
+pub fn register() {
+    let ports = ALL.iter().filter_map(|protocol| protocol.ports.as_ref());
+    warren_config::protocols::register(ports.map(|ports| ports.section.1()).collect());
+    warren_ctl::commands::register(ALL.iter().map(|protocol| protocol.commands).collect());
+    warren_management::protocols::register(ALL.iter().filter_map(|protocol| protocol.http).collect());
+}
+
+pub(crate) fn kinds() -> Kinds {
+    Kinds(ALL.iter().flat_map(|protocol| protocol.machines).copied().collect())
+}
+
+pub(crate) fn for_admin() -> Protocols {
+    Protocols { verbs: ALL.iter().flat_map(|protocol| protocol.verbs).collect(), kinds: kinds() }
+}

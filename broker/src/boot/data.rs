@@ -62,7 +62,7 @@ impl Data {
                 Ok(store) => break Arc::new(store.sharing(find_bodies)),
                 Err(error @ log::Error::NoSpace { .. }) => {
                     tracing::error!(%error, "the disk is full: the node starts when there is space");
-                    reserve.await_space(files::free_bytes(data_dir)).await;
+                    reserve.await_space(warren_host::resources::free_bytes(data_dir)).await;
                 }
                 Err(error) if error.is_damage() => fatal::stop(&error),
                 Err(error) => return Err(error.into()),

@@ -1,10 +1,14 @@
 //! The machine that a node runs on: its resources, its processes, and the small files of the data directory.
 //!
-//! The runtime and the command line both use this crate, so it depends on neither the store nor the network.
+//! All calls and files that only Linux has are used here, and nowhere else.
+//! A node and the command line both use this crate, so it depends on neither the store nor the network.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use rustix::time::{ClockId, clock_gettime};
+
 pub mod data_dir;
+pub mod files;
 pub mod process;
 pub mod resources;
 
@@ -12,4 +16,19 @@ pub mod resources;
 pub fn wall_ms() -> u64 {
     let elapsed = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX)
+}
+
+/// The system's uptime, including suspend.
+pub fn up_ms() -> u64 {
+    read_ms(ClockId::Boottime)
+}
+
+/// The processor time of this thread.
+pub fn thread_cpu_ms() -> u64 {
+    read_ms(ClockId::ThreadCPUTime)
+}
+
+fn read_ms(clock: ClockId) -> u64 {
+    let time = clock_gettime(clock);
+    (time.tv_sec * 1_000 + time.tv_nsec / 1_000_000).cast_unsigned()
 }

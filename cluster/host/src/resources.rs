@@ -42,6 +42,11 @@ pub fn system() -> String {
     name.map_or_else(|_| std::env::consts::OS.to_owned(), |name| name.trim().to_owned())
 }
 
+/// Whether a socket for all IPv6 addresses takes no IPv4.
+pub fn is_ipv6_only() -> bool {
+    fs::read_to_string("/proc/sys/net/ipv6/bindv6only").is_ok_and(|text| text.trim() == "1")
+}
+
 /// Thread counts. A value that cannot be read is 0.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Load {
@@ -79,6 +84,12 @@ pub fn memory_bytes() -> Option<u64> {
 pub fn disk_bytes(path: &Path) -> Option<u64> {
     let disk = rustix::fs::statvfs(path).ok()?;
     disk.f_blocks.checked_mul(disk.f_frsize)
+}
+
+/// Free bytes on the file system of `path`, as available to this process.
+pub fn free_bytes(path: &Path) -> Option<u64> {
+    let disk = rustix::fs::statvfs(path).ok()?;
+    disk.f_bavail.checked_mul(disk.f_frsize)
 }
 
 /// Whether the file system of `path` is in memory.

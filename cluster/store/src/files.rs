@@ -15,7 +15,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fs::{self, File};
-use std::io::{self, IoSliceMut, Write};
+use std::io::{self, Write};
 use std::ops::Range;
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
@@ -23,8 +23,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
 use bytes::{Buf as _, Bytes};
-use rustix::fs::{Advice, fadvise};
-use rustix::io::{ReadWriteFlags, preadv2};
+use warren_host::files::{evict, read_cached};
 
 use super::keys::{self, CRC_LEN};
 use super::{lock, parity};
@@ -107,8 +106,7 @@ impl Files {
         let oldest = (recent.len() > RECENT_FILES).then(|| recent.pop_front());
         drop(recent);
         if let Some((_, oldest)) = oldest.flatten() {
-            // Only advice.
-            let _ = fadvise(&oldest, 0, None, Advice::DontNeed);
+            evict(&oldest);
         }
         Ok(file)
     }
@@ -123,7 +121,7 @@ impl Files {
         };
         let (mut value, offset) = (vec![0; place.len as usize], u64::from(place.offset));
         if !may_wait {
-            let len = preadv2(&file, &mut [IoSliceMut::new(&mut value)], offset, ReadWriteFlags::NOWAIT)?;
+            let len = read_cached(&file, &mut value, offset)?;
             return if len == value.len() { Ok(value) } else { Err(io::ErrorKind::WouldBlock.into()) };
         }
         match file.read_exact_at(&mut value, offset) {

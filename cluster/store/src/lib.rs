@@ -6,10 +6,9 @@
 //! only has its place in one of the store's own blob `files`, so those bytes are written once.
 
 use std::collections::BTreeSet;
-use std::fs::{File, OpenOptions, TryLockError};
+use std::fs::{File, TryLockError};
 use std::io::Write as _;
 use std::ops::Range;
-use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::Poll;
@@ -20,13 +19,13 @@ use rocksdb::{
     BlockBasedOptions, Cache, ColumnFamily, ColumnFamilyDescriptor, DB, DBCompressionType, DBRawIterator,
     DBRecoveryMode, ErrorKind, LogLevel, Options,
 };
-use rustix::fs::OFlags;
 use warren_cluster::GroupId;
 #[cfg(test)]
 use warren_cluster::log::bodies;
 use warren_cluster::log::bodies::{BodyKey, FindBodies, Holders, Stripped};
 use warren_cluster::log::remains::Remains;
 use warren_cluster::log::{Error, Identity, LogEntry, LogStore, ReplicaState, Write};
+use warren_host::files::supports_direct_io;
 
 use self::batch::{Batch, Removals, Source};
 pub use self::damaged::DamagedStore;
@@ -79,8 +78,6 @@ const TABLE_BYTES: u64 = COMPACTION_BYTES / 8;
 /// for such a write. Smaller writes would waste the IOPS of cloud volumes.
 const WRITE_BYTES_MAX: u64 = 256 << 10;
 const OPEN_FILES_MAX: i32 = 512;
-/// An alignment that is sufficient for direct IO on every file system.
-const DIRECT_BLOCK: usize = 4 << 10;
 
 /// In bytes.
 #[derive(Clone, Copy)]
@@ -600,18 +597,6 @@ fn open_error(path: &Path, error: &rocksdb::Error) -> Error {
     } else {
         Error::Damaged { path, reason }
     }
-}
-
-/// Whether the file system supports direct IO. Network and FUSE file systems may not.
-fn supports_direct_io(path: &Path) -> bool {
-    let block = vec![0; 2 * DIRECT_BLOCK];
-    let begin = block.as_ptr().align_offset(DIRECT_BLOCK);
-    let flags = (OFlags::TMPFILE | OFlags::DIRECT).bits().cast_signed();
-    let written = block.get(begin..begin + DIRECT_BLOCK).map(|block| {
-        let file = OpenOptions::new().write(true).mode(0o600).custom_flags(flags).open(path);
-        file.and_then(|mut file| file.write_all(block))
-    });
-    matches!(written, Some(Ok(())))
 }
 
 /// With `verifies_logs`, a write-ahead log only counts if the one before it is whole.

@@ -14,8 +14,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 use std::sync::{LazyLock, Mutex, PoisonError};
 
-use rustix::time::{ClockId, clock_gettime};
 use warren_cluster::NodeId;
+use warren_host::up_ms;
 pub use warren_host::wall_ms;
 
 /// The clock is slewed by at most 1 ms per this many elapsed milliseconds.
@@ -128,13 +128,6 @@ fn correction(others: &BTreeMap<NodeId, i64>, before_ms: i64) -> i64 {
 /// The smallest offset at which a clock counts as skewed.
 fn skew_limit_ms(was_skewed: bool) -> u64 {
     if was_skewed { SKEW_END_MS } else { SKEW_MIN_MS }
-}
-
-/// The system's uptime, including suspend.
-fn up_ms() -> u64 {
-    let up = clock_gettime(ClockId::Boottime);
-    // The casts are safe: the uptime's seconds and nanoseconds are never negative.
-    up.tv_sec.cast_unsigned() * 1_000 + up.tv_nsec.cast_unsigned() / 1_000_000
 }
 
 /// A clock that slews towards the wall clock instead of jumping. Times are in milliseconds.

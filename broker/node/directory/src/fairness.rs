@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use actix::{Actor, AsyncContext as _, fut};
 use futures_util::task::AtomicWaker;
-use rustix::time::{ClockId, clock_gettime};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use warren_host::thread_cpu_ms;
 
 use crate::metrics::METRICS;
 
@@ -101,9 +101,10 @@ impl FilterTurn {
 
     /// Calls `work` at once. The future completes when the stream may ask for its next turn.
     pub fn take(self, work: &mut dyn FnMut()) -> impl Future<Output = ()> + use<> {
-        let began_ms = processor_ms();
+        // A turn of less than a millisecond counts as 0 or 1, which is right on average.
+        let began_ms = thread_cpu_ms();
         work();
-        self.rest(Duration::from_millis(processor_ms() - began_ms))
+        self.rest(Duration::from_millis(thread_cpu_ms() - began_ms))
     }
 
     /// No filter of the thread runs for as long as this one has. The remainder of the rest delays only this stream.
@@ -117,12 +118,6 @@ impl FilterTurn {
         let streams = Arc::strong_count(&line) as u32 - 1;
         tokio::time::sleep(used * (FILTER_PARTS * streams - 2)).await;
     }
-}
-
-/// The processor time of this thread. A turn of less than a millisecond counts as 0 or 1, which is right on average.
-fn processor_ms() -> u64 {
-    let time = clock_gettime(ClockId::ThreadCPUTime);
-    (time.tv_sec * 1_000 + time.tv_nsec / 1_000_000) as u64
 }
 
 #[cfg(test)]

@@ -9,8 +9,8 @@ use std::sync::{Mutex, OnceLock};
 
 use warren_cluster::{group, log};
 use warren_host::data_dir::{DAMAGE, OUTDATED, store_text};
+use warren_host::resources::free_bytes;
 
-use crate::files::free_bytes;
 use crate::stage::Stage;
 use crate::{contain, reset};
 

@@ -76,12 +76,6 @@ pub fn raise_limit() -> u64 {
     limit
 }
 
-/// Free bytes on the file system of `path`, as available to this process.
-pub fn free_bytes(path: &Path) -> Option<u64> {
-    let disk = rustix::fs::statvfs(path).ok()?;
-    disk.f_bavail.checked_mul(disk.f_frsize)
-}
-
 fn limit_now() -> u64 {
     getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX)
 }

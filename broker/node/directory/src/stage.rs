@@ -13,11 +13,11 @@
 use std::ffi::OsString;
 use std::io;
 use std::os::unix::process::CommandExt as _;
-use std::path::PathBuf;
 use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use serde::{Deserialize, Serialize};
+use warren_host::process::program;
 
 /// The environment variable that holds the stage, for the program that is executed next.
 const VARIABLE: &str = "WARREN_STAGE";
@@ -94,18 +94,4 @@ fn this_process() -> Command {
     let mut command = Command::new(program());
     command.arg0(called).args(args).env_remove(DISK_FREE);
     command
-}
-
-/// The program that this process runs, even if its file has been replaced by another build.
-fn program() -> PathBuf {
-    let running = PathBuf::from("/proc/self/exe");
-    let same_file = |path: &PathBuf| {
-        use std::os::unix::fs::MetadataExt as _;
-        let own = std::fs::metadata(&running).ok()?;
-        let other = std::fs::metadata(path).ok()?;
-        Some((own.dev(), own.ino()) == (other.dev(), other.ino()))
-    };
-    // Prefer the program's own path, because the operating system derives the process's name from it.
-    let named = std::env::current_exe().ok();
-    named.filter(|path| same_file(path).unwrap_or(false)).unwrap_or(running)
 }

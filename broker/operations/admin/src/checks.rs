@@ -1,6 +1,5 @@
 //! Health checks that need more than the node's status, and the lookup of a node by its name.
 
-use std::fs;
 use std::sync::Arc;
 
 use warren_admin_api::{Cause, MemberRow, Request, naming};
@@ -11,8 +10,6 @@ use super::{Admin, Failure, Rows, json};
 
 /// Maximum number of queues that a failed check lists by name.
 const NAMED_MAX: usize = 20;
-/// Unit of CPU times in `/proc` (`USER_HZ`).
-const TICKS_PER_S: u64 = 100;
 
 impl Admin {
     /// Finds a cluster member by name; [`naming`] has the matching rules. The address is empty for this node.
@@ -74,43 +71,7 @@ impl Admin {
     }
 }
 
-/// A thread of the node's process. Times are CPU time since it started.
-#[derive(Debug, PartialEq, serde::Serialize)]
-struct ThreadRow {
-    name: String,
-    id: u64,
-    user_ms: u64,
-    system_ms: u64,
-}
-
 /// The threads of this process.
 pub(super) fn list_threads() -> Vec<String> {
-    let tasks = fs::read_dir("/proc/self/task").into_iter().flatten().flatten();
-    let mut rows: Vec<ThreadRow> =
-        tasks.filter_map(|task| thread(&fs::read_to_string(task.path().join("stat")).ok()?)).collect();
-    rows.sort_by(|one, other| (&one.name, one.id).cmp(&(&other.name, other.id)));
-    rows.iter().map(json).collect()
-}
-
-/// Parses `/proc/self/task/*/stat`.
-fn thread(stat: &str) -> Option<ThreadRow> {
-    let (id, rest) = stat.split_once(" (")?;
-    let (name, rest) = rest.rsplit_once(") ")?;
-    let mut ticks = rest.split_whitespace().skip(11).map(str::parse::<u64>);
-    let mut ms = || Some(ticks.next()?.ok()? * 1_000 / TICKS_PER_S);
-    Some(ThreadRow { id: id.parse().ok()?, name: name.to_owned(), user_ms: ms()?, system_ms: ms()? })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_thread_is_read_from_its_line() {
-        let line = "4711 (log) writer) S 1 1 1 0 -1 4194560 100 0 0 0 250 30 0 0 20 0 9 0 100 0 0";
-        let row = thread(line).expect("a whole line");
-        assert_eq!((row.id, row.name.as_str()), (4_711, "log) writer"));
-        assert_eq!((row.user_ms, row.system_ms), (2_500, 300));
-        assert_eq!(thread("4711 (cut off) S 1"), None);
-    }
+    warren_host::process::threads().iter().map(json).collect()
 }

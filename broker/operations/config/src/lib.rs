@@ -8,15 +8,10 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     ffi::OsString,
-    fmt, io,
+    io,
     os::unix::fs::PermissionsExt as _,
     path::{Path, PathBuf},
 };
-
-use bytes::Bytes;
-use warren_host::resources::{Watermark, memory_bytes};
-use warren_machines::auth::Credentials;
-use warren_machines::metadata::reconciler;
 
 // The tests check all options together, so they compile those of the protocols in.
 #[cfg(test)]
@@ -29,103 +24,26 @@ mod mqtt {
     pub mod settings;
 }
 
-pub mod auth;
-pub mod defaults;
-pub mod listeners;
+mod error;
 pub mod options;
 pub mod plugins;
 mod print;
-pub mod protocols;
 pub mod rabbitmq;
 mod sections;
 mod sources;
 #[cfg(test)]
 mod tests;
-pub mod tls;
 mod values;
 
-pub use rabbitmq::{Findings, Note, size as rabbitmq_size};
+pub use error::{Conflict, EXIT_CONFIG, Error, Place, require};
 use rabbitmq::{Reader, Translation};
+pub use sections::settings::{Findings, Note};
 pub use sections::*;
-pub use sources::{CONFIG_VARIABLE, Value, command};
-pub use values::{Address, LogFormat, Member, Secret, log_directives};
+pub use sources::{CONFIG_VARIABLE, command};
+pub use values::{Address, LogFormat, Member, Secret, Value, log_directives, rabbitmq_size};
 
-/// The exit status of a node whose configuration is wrong (`EX_CONFIG`).
-pub const EXIT_CONFIG: u8 = 78;
 /// The configuration file that is read if none is named. Commands started by `sudo` or cron have no `WARREN_CONFIG`.
 pub const DEFAULT_FILE: &str = "/etc/warren/warren.toml";
-/// Minimum length of the cluster's secret, in bytes. A shorter one can be guessed.
-pub const SECRET_LEN_MIN: usize = 16;
-
-impl Limits {
-    /// `memory_high_watermark` in bytes.
-    pub fn node_bytes_max(&self) -> usize {
-        in_bytes(self.memory_high_watermark)
-    }
-
-    /// `client_memory_max` in bytes.
-    pub fn client_bytes_max(&self) -> usize {
-        in_bytes(self.client_memory_max)
-    }
-}
-
-fn in_bytes(limit: Watermark) -> usize {
-    limit.bytes(memory_bytes).and_then(|bytes| usize::try_from(bytes).ok()).unwrap_or(usize::MAX)
-}
-
-impl Users {
-    /// What the default user may configure, write and read.
-    pub fn default_permissions(&self) -> [String; 3] {
-        [&self.default_configure, &self.default_write, &self.default_read].map(String::clone)
-    }
-
-    /// The credentials for the ANONYMOUS mechanism; `None` if it is not offered.
-    pub fn anonymous(&self) -> Option<Credentials> {
-        let user = self.anonymous_login_user.clone();
-        let password = Bytes::copy_from_slice(self.anonymous_login_pass.reveal().as_bytes());
-        (!user.is_empty()).then_some(Credentials { user, password })
-    }
-}
-
-impl Cluster {
-    /// The options for the reconciler.
-    pub fn reconciler(&self) -> reconciler::Rules {
-        reconciler::Rules {
-            is_enabled: self.reconcile,
-            group_size: self.group_size,
-            group_size_min: self.group_size_min,
-            moves_max: self.reconcile_moves_max,
-            delay_ms: self.reconcile_delay_ms,
-            replace_after_ms: self.replace_after_ms,
-        }
-    }
-
-    /// The configured name that clients and operators see.
-    pub fn shown_name(&self) -> String {
-        let is_set = !self.display_name.is_empty();
-        if is_set { &self.display_name } else { &self.name }.clone()
-    }
-
-    /// The shared secret that authenticates peer links and `warrenctl`. A cluster of one without a secret uses a
-    /// placeholder; it then listens only on loopback.
-    pub fn shared_secret(&self) -> &str {
-        if self.secret.is_empty() { "alone" } else { self.secret.reveal() }
-    }
-
-    /// This node's advertised address: its entry in `seeds`, or else `listen`. A wildcard host is replaced by the host
-    /// in the node's name, as in `rabbit@mq1`, if there is one.
-    pub fn advertised_address(&self, own: &str) -> Address {
-        let said = self.address_of(own).unwrap_or(&self.listen);
-        let named = own.split_once('@').filter(|_| said.is_unspecified());
-        let named = named.and_then(|(_, host)| format!("{host}:{}", said.port()).parse().ok());
-        named.unwrap_or_else(|| said.clone())
-    }
-
-    /// Where other nodes reach the node called `name`.
-    pub fn address_of(&self, name: &str) -> Option<&Address> {
-        self.seeds.iter().find(|member| member.name == name).map(|member| &member.address)
-    }
-}
 
 impl Config {
     /// Loads the configuration. `args` excludes the program's name. `env` has (name, value) pairs; unrelated ones are
@@ -237,15 +155,6 @@ impl Config {
         Ok(config)
     }
 
-    /// Applies the settings to the defaults.
-    fn of(settings: &[sources::Setting]) -> Result<Self, Error> {
-        let mut config = Self::default();
-        for setting in settings {
-            (setting.option.set)(&mut config, &setting.value).map_err(|reason| setting.wrong(reason))?;
-        }
-        Ok(config)
-    }
-
     fn read_secret(&mut self, read: impl Fn(&Path) -> io::Result<String>) -> Result<(), String> {
         let Some(path) = &self.cluster.secret_file else { return Ok(()) };
         if !self.cluster.secret.is_empty() {
@@ -291,14 +200,6 @@ impl Config {
     }
 }
 
-/// A broken constraint between options: the key that should be changed, and why.
-pub type Conflict = (String, String);
-
-/// Fails with the key and the reason unless the constraint holds.
-pub fn require(holds: bool, key: &str, reason: impl Into<String>) -> Result<(), Conflict> {
-    if holds { Ok(()) } else { Err((key.to_owned(), reason.into())) }
-}
-
 /// Returns an error if users other than its owner have access to a file that holds a secret.
 fn check_secret(path: &Path) -> Result<(), String> {
     let mode = std::fs::metadata(path).map_err(|error| format!("cannot be read: {error}"))?;
@@ -315,60 +216,4 @@ fn check_secret(path: &Path) -> Result<(), String> {
 /// This process's environment, without variables that are not Unicode: those cannot be ours.
 pub fn process_env() -> impl Iterator<Item = (String, String)> {
     std::env::vars_os().filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
-}
-
-/// Where a setting came from, for error messages.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Place {
-    Default,
-    File {
-        path: String,
-        line: usize,
-    },
-    /// The place of the cookie from which the cluster's secret is derived.
-    Derived(String),
-    Variable(String),
-    Flag(String),
-}
-
-impl fmt::Display for Place {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Default => f.write_str("default"),
-            Self::File { path, line } => write!(f, "{path}:{line}"),
-            Self::Derived(name) | Self::Variable(name) | Self::Flag(name) => f.write_str(name),
-        }
-    }
-}
-
-#[derive(Debug, thiserror::Error)]
-pub enum Error {
-    /// An unknown option. The error omits the value, because the key may be the misspelt name of a secret.
-    #[error("{place}: there is no option {key}; {known}")]
-    Unknown { place: Place, key: String, known: String },
-    #[error("{place}: {key}{}: {reason}", shown(value))]
-    Value { place: Place, key: String, value: String, reason: String },
-    #[error("{path}:{line}: {reason}")]
-    Syntax { path: String, line: usize, reason: String },
-    #[error("{path}: cannot be read: {error}")]
-    Unreadable { path: String, error: io::Error },
-    #[error("{0}")]
-    Usage(String),
-    /// RabbitMQ's configuration or data ask for what Warren cannot do. The text has a line for each reason.
-    #[error("{0}The node does not start with this configuration.")]
-    Refused(String),
-    /// Not an error: the output of `--help`, `--version` or `--print-config`.
-    #[error("{0}")]
-    Help(String),
-}
-
-fn shown(value: &str) -> String {
-    if value.is_empty() { String::new() } else { format!(" = {value}") }
-}
-
-impl Error {
-    /// The exit status to end with.
-    pub fn exit_code(&self) -> u8 {
-        if matches!(self, Self::Help(_)) { 0 } else { EXIT_CONFIG }
-    }
 }

@@ -1,28 +1,16 @@
 //! What an option is, and the macros with which `sections.rs` declares all of them.
 
 use std::ops::RangeInclusive;
-use std::sync::LazyLock;
 
-use crate::Config;
-use crate::protocols::{Section, Sections};
-use crate::rabbitmq::Spelling;
-use crate::sources::Value;
+use crate::values::Value;
 
 pub mod parsers;
-
-/// All options, grouped by section.
-pub(crate) static OPTIONS: LazyLock<Vec<Opt>> = LazyLock::new(|| {
-    let mut all = Config::options();
-    let at = all.iter().rposition(|option| option.section == "tls").map_or(0, |last| last + 1);
-    all.splice(at..at, Sections::default().iter().flat_map(Section::all_options));
-    all
-});
 
 /// Validates the value, then sets it. The error says what the value must be.
 type Setter<T> = Box<dyn Fn(&mut T, &Value) -> Result<(), String> + Send + Sync>;
 
 /// An option that sets a `T`, or a field within it.
-pub struct Opt<T = Config> {
+pub struct Opt<T> {
     pub section: &'static str,
     pub name: String,
     /// The value's placeholder in the help text.
@@ -35,6 +23,25 @@ pub struct Opt<T = Config> {
     /// See [`Opt::rabbitmq`].
     pub rabbitmq: Vec<(&'static str, Spelling)>,
     pub set: Setter<T>,
+}
+
+/// How RabbitMQ writes the value of an option.
+pub enum Spelling {
+    Same,
+    /// A boolean, which may also be `on` or `off`.
+    Switch,
+    /// The path of a URL, which may lack its first slash.
+    Path,
+    /// Pairs of RabbitMQ's word and ours. Any other value stays as it is.
+    Words(&'static [(&'static str, &'static str)]),
+    /// A limit for which our 0 means that there is none.
+    Count,
+    /// How a queue's leader is chosen. RabbitMQ takes a word that it does not know for `client-local`.
+    Locator,
+    /// The name of a log level.
+    Level,
+    /// A number or a size. RabbitMQ's ways to say "no limit" are the greatest value of the option.
+    Limit,
 }
 
 /// Defines structs, their defaults and their `options()`.
@@ -140,9 +147,4 @@ impl<T> Opt<T> {
     pub fn variable(&self) -> String {
         format!("WARREN_{}_{}", self.section, self.name).to_uppercase()
     }
-}
-
-/// The option with this key.
-pub fn find(key: &str) -> Option<&'static Opt> {
-    OPTIONS.iter().find(|option| key.split_once('.') == Some((option.section, &option.name)))
 }

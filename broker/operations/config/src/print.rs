@@ -2,9 +2,10 @@
 
 use std::fmt::Write as _;
 
-use super::options::OPTIONS;
-use super::sources::{Setting, Value};
-use super::{Config, Note, Place};
+use crate::error::Place;
+use crate::sections::Config;
+use crate::sections::settings::{Note, OPTIONS, Setting};
+use crate::values::Value;
 
 /// The file that sets what `settings` set, each with its place in a comment. It leaves out `[rabbitmq]`, so a node with
 /// this file reads nothing of RabbitMQ's.

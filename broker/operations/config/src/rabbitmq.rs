@@ -9,14 +9,13 @@
 //! A wrong value is an error, as in RabbitMQ. A key that is not translated gets a [`Note`] by its class (`classes`).
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
 use std::path::{Path, PathBuf};
 
 use warren_machines::auth::BackendKind;
 
-use super::sources::{Setting, Value};
-use super::{Config, Error, Member, Place, options};
+use crate::error::{Error, Place};
 use crate::plugins;
+use crate::sections::Config;
 
 mod backends;
 mod classes;
@@ -33,40 +32,11 @@ mod shell;
 mod tests;
 mod tls;
 
+pub use crate::sections::settings::{Entry, Translation};
 use entries::Variables;
-pub use entries::{Entry, take, take_list};
-pub use keys::{Spelling, address, everywhere, listeners, size};
+pub use entries::{take, take_list};
+pub use keys::{address, everywhere, listeners};
 pub(super) use node::has_run;
-
-/// What a starting node logs about RabbitMQ's configuration. It never contains a secret.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Note {
-    /// Something is ignored or adjusted, and clients are unlikely to notice.
-    Warning(String),
-    /// Something that was asked for will not work.
-    Error(String),
-    /// The node must not start.
-    Refusal(String),
-}
-
-impl fmt::Display for Note {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (Self::Warning(text) | Self::Error(text) | Self::Refusal(text)) = self;
-        f.write_str(text)
-    }
-}
-
-/// What the translation yields apart from settings.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Findings {
-    pub notes: Vec<Note>,
-    /// Nodes that peer discovery suggests beside the seeds. A new node asks them for their cluster.
-    pub contacts: Vec<Member>,
-    /// Whether this process has made the cookie, so that no cluster can know this node.
-    pub has_new_cookie: bool,
-    /// With `--check-config`: what to print instead of starting.
-    pub report: Option<String>,
-}
 
 /// Who reads the configuration.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -79,48 +49,6 @@ pub(super) enum Reader {
     Checker,
     /// The command-line tool. It only has to find the node, so a file that a node would refuse does not stop it.
     Tool,
-}
-
-#[derive(Default)]
-pub struct Translation {
-    pub(super) settings: Vec<Setting>,
-    pub(super) found: Findings,
-    /// A line for each key that is obeyed.
-    pub(super) obeyed: Vec<String>,
-}
-
-impl Translation {
-    /// Notes each of RabbitMQ's settings that one of Warren's own replaces.
-    pub(super) fn overridden_by(mut self, own: &[Setting]) -> Self {
-        for Setting { option, place, .. } in &self.settings {
-            if matches!(place, Place::File { .. } | Place::Variable(_))
-                && let Some(winner) = own.iter().rfind(|own| std::ptr::eq(own.option, *option))
-            {
-                self.obeyed.retain(|line| !line.starts_with(&format!("{place}: ")));
-                let text = format!("{place}: {} is overridden by {}", option.key(), winner.place);
-                self.found.notes.push(Note::Warning(text));
-            }
-        }
-        self
-    }
-
-    /// Sets one of our options.
-    pub fn set(&mut self, key: &str, value: Value, place: &Place) {
-        let option = options::find(key).expect("the key is one of ours");
-        self.settings.push(Setting { option, value, place: place.clone() });
-    }
-
-    fn set_text(&mut self, key: &str, text: impl ToString, place: &Place) {
-        self.set(key, Value::Untyped(text.to_string()), place);
-    }
-
-    pub fn warn(&mut self, text: String) {
-        self.found.notes.push(Note::Warning(text));
-    }
-
-    fn error(&mut self, text: String) {
-        self.found.notes.push(Note::Error(text));
-    }
 }
 
 /// RabbitMQ's usual directory, if its configuration is meant although `rabbitmq.config_dir` is not set: the program was

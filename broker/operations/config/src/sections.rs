@@ -11,20 +11,32 @@
 
 use std::path::PathBuf;
 
-use warren_host::resources::Watermark;
-use warren_machines::auth::{Algorithm, CertLogin, CertName, Mechanism, SanType};
+use bytes::Bytes;
+use warren_host::resources::{Watermark, memory_bytes};
+use warren_machines::auth::{Algorithm, CertLogin, CertName, Credentials, Mechanism, SanType};
 use warren_machines::metadata::arguments::LeaderLocator;
-use warren_machines::metadata::{self, Kind as QueueType, QueueRules, SetPolicy};
+use warren_machines::metadata::{self, Kind as QueueType, QueueRules, SetPolicy, reconciler};
 use warren_model::message::interceptors::{Interceptors, Mode};
 use warren_proto::tls::Settings as TlsSettings;
 use warren_proto::version;
 
-use crate::defaults::{self, Rule};
+use self::defaults::Rule;
+use self::protocols::Sections;
+use self::settings::Findings;
+use crate::options::Spelling::{Count, Level, Limit, Locator, Path, Same, Switch, Words};
 use crate::options::parsers::*;
 use crate::options::{Opt, fields, prefixed, sections};
-use crate::protocols::Sections;
-use crate::rabbitmq::Spelling::{Count, Level, Limit, Locator, Path, Same, Switch, Words};
-use crate::{Address, Findings, LogFormat, Member, Secret, auth, tls};
+use crate::values::{Address, LogFormat, Member, Secret};
+
+pub mod auth;
+pub mod defaults;
+pub mod listeners;
+pub mod protocols;
+pub(crate) mod settings;
+pub mod tls;
+
+/// Minimum length of the cluster's secret, in bytes. A shorter one can be guessed.
+pub const SECRET_LEN_MIN: usize = 16;
 
 const LOCATORS: &[(&str, LeaderLocator)] =
     &[("client-local", LeaderLocator::ClientLocal), ("balanced", LeaderLocator::Balanced)];
@@ -415,4 +427,74 @@ fn interceptors() -> Vec<Opt<Interceptors>> {
         /// Whether deliveries get their time of sending
         sent_time => switch(),
     })
+}
+
+impl Limits {
+    /// `memory_high_watermark` in bytes.
+    pub fn node_bytes_max(&self) -> usize {
+        in_bytes(self.memory_high_watermark)
+    }
+
+    /// `client_memory_max` in bytes.
+    pub fn client_bytes_max(&self) -> usize {
+        in_bytes(self.client_memory_max)
+    }
+}
+
+fn in_bytes(limit: Watermark) -> usize {
+    limit.bytes(memory_bytes).and_then(|bytes| usize::try_from(bytes).ok()).unwrap_or(usize::MAX)
+}
+
+impl Users {
+    /// What the default user may configure, write and read.
+    pub fn default_permissions(&self) -> [String; 3] {
+        [&self.default_configure, &self.default_write, &self.default_read].map(String::clone)
+    }
+
+    /// The credentials for the ANONYMOUS mechanism; `None` if it is not offered.
+    pub fn anonymous(&self) -> Option<Credentials> {
+        let user = self.anonymous_login_user.clone();
+        let password = Bytes::copy_from_slice(self.anonymous_login_pass.reveal().as_bytes());
+        (!user.is_empty()).then_some(Credentials { user, password })
+    }
+}
+
+impl Cluster {
+    /// The options for the reconciler.
+    pub fn reconciler(&self) -> reconciler::Rules {
+        reconciler::Rules {
+            is_enabled: self.reconcile,
+            group_size: self.group_size,
+            group_size_min: self.group_size_min,
+            moves_max: self.reconcile_moves_max,
+            delay_ms: self.reconcile_delay_ms,
+            replace_after_ms: self.replace_after_ms,
+        }
+    }
+
+    /// The configured name that clients and operators see.
+    pub fn shown_name(&self) -> String {
+        let is_set = !self.display_name.is_empty();
+        if is_set { &self.display_name } else { &self.name }.clone()
+    }
+
+    /// The shared secret that authenticates peer links and `warrenctl`. A cluster of one without a secret uses a
+    /// placeholder; it then listens only on loopback.
+    pub fn shared_secret(&self) -> &str {
+        if self.secret.is_empty() { "alone" } else { self.secret.reveal() }
+    }
+
+    /// This node's advertised address: its entry in `seeds`, or else `listen`. A wildcard host is replaced by the host
+    /// in the node's name, as in `rabbit@mq1`, if there is one.
+    pub fn advertised_address(&self, own: &str) -> Address {
+        let said = self.address_of(own).unwrap_or(&self.listen);
+        let named = own.split_once('@').filter(|_| said.is_unspecified());
+        let named = named.and_then(|(_, host)| format!("{host}:{}", said.port()).parse().ok());
+        named.unwrap_or_else(|| said.clone())
+    }
+
+    /// Where other nodes reach the node called `name`.
+    pub fn address_of(&self, name: &str) -> Option<&Address> {
+        self.seeds.iter().find(|member| member.name == name).map(|member| &member.address)
+    }
 }

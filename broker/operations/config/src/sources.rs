@@ -1,12 +1,15 @@
 //! Where settings come from: the file, the environment, the flags. Each yields the same [`Setting`]s.
 
-use std::{collections::BTreeMap, ffi::OsString, fmt, sync::LazyLock};
+use std::{collections::BTreeMap, ffi::OsString, sync::LazyLock};
 
 use clap::{Arg, ArgAction, Command, error::ErrorKind};
 use toml::de::{DeTable, DeValue};
 
-use super::options::{self, OPTIONS, Opt};
-use super::{Error, Place};
+use crate::error::{Error, Place};
+use crate::options::Opt;
+use crate::sections::Config;
+use crate::sections::settings::{OPTIONS, Setting, find};
+use crate::values::Value;
 
 /// Each option's command-line flag, such as `amqp-heartbeat-s`, in the order of [`OPTIONS`].
 static FLAGS: LazyLock<Vec<String>> =
@@ -33,93 +36,6 @@ const SCRIPT_VARIABLES: [&str; 6] = [
     "WARREN_TLS_BASE",
 ];
 
-pub(super) struct Setting {
-    pub(super) option: &'static Opt,
-    pub(super) value: Value,
-    pub(super) place: Place,
-}
-
-impl Setting {
-    /// The error for a wrong value. It does not show a secret.
-    pub(super) fn wrong(&self, reason: String) -> Error {
-        let value = if self.option.secret { "***".to_owned() } else { self.value.to_string() };
-        Error::Value { place: self.place.clone(), key: self.option.key(), value, reason }
-    }
-}
-
-/// A value as it was written.
-#[derive(Debug, Clone, PartialEq)]
-pub enum Value {
-    Integer(i64),
-    /// A float, in its original spelling.
-    Fraction(String),
-    Text(String),
-    Boolean(bool),
-    List(Vec<String>),
-    /// Untyped text from a variable or a flag. List items are separated by commas.
-    Untyped(String),
-    /// A TOML value that no option accepts, described for error messages.
-    Other(&'static str),
-}
-
-impl Value {
-    pub(super) fn integer(&self) -> Result<i64, String> {
-        match self {
-            Self::Integer(number) => Ok(*number),
-            Self::Untyped(text) => text.parse().map_err(|_| "must be a whole number".into()),
-            _ => Err("must be a whole number".into()),
-        }
-    }
-
-    pub(super) fn text(&self) -> Result<&str, String> {
-        match self {
-            Self::Text(text) | Self::Untyped(text) => Ok(text),
-            _ => Err("must be text in quotes".into()),
-        }
-    }
-
-    pub(super) fn boolean(&self) -> Result<bool, String> {
-        let text = match self {
-            Self::Boolean(value) => return Ok(*value),
-            Self::Untyped(text) => text.as_str(),
-            _ => "",
-        };
-        text.parse().map_err(|_| "must be true or false".into())
-    }
-
-    /// The value as a string. Accepts numbers as well as text.
-    pub(super) fn loose_text(&self) -> Result<String, String> {
-        match self {
-            Self::Integer(number) => Ok(number.to_string()),
-            Self::Fraction(text) | Self::Text(text) | Self::Untyped(text) => Ok(text.clone()),
-            _ => Err("must be a number or text in quotes".into()),
-        }
-    }
-
-    pub(super) fn list(&self) -> Result<Vec<String>, String> {
-        match self {
-            Self::List(items) => Ok(items.clone()),
-            Self::Untyped(text) => {
-                Ok(text.split(',').map(str::trim).filter(|item| !item.is_empty()).map(str::to_owned).collect())
-            }
-            _ => Err("must be a list of texts: [\"..\", \"..\"]".into()),
-        }
-    }
-}
-
-impl fmt::Display for Value {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Integer(number) => write!(f, "{number}"),
-            Self::Text(text) => write!(f, "{text:?}"),
-            Self::Boolean(value) => write!(f, "{value}"),
-            Self::List(items) => write!(f, "{items:?}"),
-            Self::Fraction(text) | Self::Untyped(text) => f.write_str(text),
-            Self::Other(kind) => write!(f, "({kind})"),
-        }
-    }
-}
-
 /// The settings of a file, in its order.
 pub(super) fn file(path: &str, text: &str) -> Result<Vec<Setting>, Error> {
     let line_at = |offset: usize| 1 + text.bytes().take(offset).filter(|byte| *byte == b'\n').count();
@@ -143,7 +59,7 @@ pub(super) fn file(path: &str, text: &str) -> Result<Vec<Setting>, Error> {
         for (name, given) in table {
             let (at, key) = (name.span().start, format!("{section}.{}", name.get_ref()));
             let known = || format!("[{section}] has {}", listed(section, |option| option.name.clone()));
-            let option = options::find(&key).ok_or_else(|| unknown(at, key, known()))?;
+            let option = find(&key).ok_or_else(|| unknown(at, key, known()))?;
             settings.push((at, Setting { option, value: value(given.get_ref()), place: place(at) }));
         }
     }
@@ -152,7 +68,7 @@ pub(super) fn file(path: &str, text: &str) -> Result<Vec<Setting>, Error> {
 }
 
 /// The options of a section, for error messages.
-fn listed(section: &str, spell: fn(&Opt) -> String) -> String {
+fn listed(section: &str, spell: fn(&Opt<Config>) -> String) -> String {
     OPTIONS.iter().filter(|option| option.section == section).map(spell).collect::<Vec<_>>().join(", ")
 }
 
@@ -175,15 +91,13 @@ fn value(given: &DeValue<'_>) -> Value {
     }
 }
 
-fn setting(option: &'static Opt, variable: &str, text: &str) -> Setting {
+fn setting(option: &'static Opt<Config>, variable: &str, text: &str) -> Setting {
     Setting { option, value: Value::Untyped(text.to_owned()), place: Place::Variable(variable.to_owned()) }
 }
 
 /// The settings of [`RABBITMQ_VARIABLES`]. They override the file; our own variables override them.
 pub(super) fn rabbitmq_variables(env: &BTreeMap<String, String>) -> impl Iterator<Item = Setting> {
-    RABBITMQ_VARIABLES
-        .into_iter()
-        .filter_map(|(variable, key)| Some(setting(options::find(key)?, variable, env.get(variable)?)))
+    RABBITMQ_VARIABLES.into_iter().filter_map(|(variable, key)| Some(setting(find(key)?, variable, env.get(variable)?)))
 }
 
 /// The settings of our own variables.

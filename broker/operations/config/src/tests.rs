@@ -6,7 +6,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use super::{Config, Error, LogFormat, Secret, options::OPTIONS, sources, values::size};
+use super::{Config, Error, LogFormat, Secret, Value, sections::settings::OPTIONS, sources, values::size};
 
 const LONG: &str = "0123456789abcdef";
 
@@ -304,7 +304,7 @@ fn everything_changed() -> Config {
     for (key, text) in others() {
         let option = OPTIONS.iter().find(|option| option.key() == key).expect("the table names options");
         let before = config.clone();
-        (option.set)(&mut config, &sources::Value::Untyped(text.to_owned())).expect("the value fits");
+        (option.set)(&mut config, &Value::Untyped(text.to_owned())).expect("the value fits");
         assert_ne!(config, before, "{key} sets nothing");
     }
     config

@@ -7,6 +7,79 @@ use anyhow::Context as _;
 use serde::{Deserialize, Serialize};
 use warren_host::resources::Watermark;
 
+/// A value as it was written.
+#[derive(Debug, Clone, PartialEq)]
+pub enum Value {
+    Integer(i64),
+    /// A float, in its original spelling.
+    Fraction(String),
+    Text(String),
+    Boolean(bool),
+    List(Vec<String>),
+    /// Untyped text from a variable or a flag. List items are separated by commas.
+    Untyped(String),
+    /// A TOML value that no option accepts, described for error messages.
+    Other(&'static str),
+}
+
+impl Value {
+    pub(super) fn integer(&self) -> Result<i64, String> {
+        match self {
+            Self::Integer(number) => Ok(*number),
+            Self::Untyped(text) => text.parse().map_err(|_| "must be a whole number".into()),
+            _ => Err("must be a whole number".into()),
+        }
+    }
+
+    pub(super) fn text(&self) -> Result<&str, String> {
+        match self {
+            Self::Text(text) | Self::Untyped(text) => Ok(text),
+            _ => Err("must be text in quotes".into()),
+        }
+    }
+
+    pub(super) fn boolean(&self) -> Result<bool, String> {
+        let text = match self {
+            Self::Boolean(value) => return Ok(*value),
+            Self::Untyped(text) => text.as_str(),
+            _ => "",
+        };
+        text.parse().map_err(|_| "must be true or false".into())
+    }
+
+    /// The value as a string. Accepts numbers as well as text.
+    pub(super) fn loose_text(&self) -> Result<String, String> {
+        match self {
+            Self::Integer(number) => Ok(number.to_string()),
+            Self::Fraction(text) | Self::Text(text) | Self::Untyped(text) => Ok(text.clone()),
+            _ => Err("must be a number or text in quotes".into()),
+        }
+    }
+
+    pub(super) fn list(&self) -> Result<Vec<String>, String> {
+        match self {
+            Self::List(items) => Ok(items.clone()),
+            Self::Untyped(text) => {
+                Ok(text.split(',').map(str::trim).filter(|item| !item.is_empty()).map(str::to_owned).collect())
+            }
+            _ => Err("must be a list of texts: [\"..\", \"..\"]".into()),
+        }
+    }
+}
+
+impl fmt::Display for Value {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Integer(number) => write!(f, "{number}"),
+            Self::Text(text) => write!(f, "{text:?}"),
+            Self::Boolean(value) => write!(f, "{value}"),
+            Self::List(items) => write!(f, "{items:?}"),
+            Self::Fraction(text) | Self::Untyped(text) => f.write_str(text),
+            Self::Other(kind) => write!(f, "({kind})"),
+        }
+    }
+}
+
 /// `host:port`, the host a name, an IPv4 address, or an IPv6 address in brackets. Not resolved.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Address {
@@ -184,7 +257,26 @@ pub(super) fn size(text: &str) -> Result<u64, String> {
         _ => return Err("must be a number of bytes, or one with KiB, MiB, GiB, TiB, kB, MB, GB or TB".into()),
     };
     let number: u64 = number.parse().map_err(|_| "must be a size such as 16MiB".to_owned())?;
-    crate::rabbitmq_size(&format!("{number}{unit}"))
+    rabbitmq_size(&format!("{number}{unit}"))
         .filter(|bytes| *bytes <= i64::MAX as u64)
         .ok_or_else(|| "is too large".to_owned())
+}
+
+/// Parses a size with RabbitMQ's units, ignoring case: `k`, `kiB`, `M`, `Mi`, `MiB`, ... are powers of 1,024; `kB`, `MB`,
+/// ... are powers of 1,000.
+pub fn rabbitmq_size(text: &str) -> Option<u64> {
+    let text = text.trim().to_ascii_lowercase();
+    let digits = text.len() - text.trim_start_matches(|c: char| c.is_ascii_digit()).len();
+    let (number, unit) = text.split_at(digits);
+    let mut letters = unit.chars();
+    let power = match letters.next() {
+        None => return number.parse().ok(),
+        Some(letter) => u32::try_from("kmgtp".find(letter)?).ok()? + 1,
+    };
+    let factor = match letters.as_str() {
+        "" | "i" | "ib" => 1_024_u64.pow(power),
+        "b" => 1_000_u64.pow(power),
+        _ => return None,
+    };
+    number.parse::<u64>().ok()?.checked_mul(factor)
 }

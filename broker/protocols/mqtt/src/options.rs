@@ -3,10 +3,10 @@
 use std::collections::BTreeSet;
 
 use warren_config::listeners::{self, Listener, Serves};
+use warren_config::options::Spelling::{Count, Limit, Path, Same, Switch, Words};
 use warren_config::options::parsers::*;
 use warren_config::options::{Opt, fields, prefixed, sections};
 use warren_config::protocols::{Section, section_options};
-use warren_config::rabbitmq::Spelling::{Count, Limit, Path, Same, Switch, Words};
 use warren_config::rabbitmq::{Entry, Translation};
 use warren_config::{Address, Config, Conflict, Error, Limits, SAN_TYPES, require, tls};
 use warren_machines::auth::{CertLogin, CertName, SanType};
@@ -114,7 +114,7 @@ impl Mqtt {
 }
 
 impl Section for Mqtt {
-    fn all_options(&self) -> Vec<Opt> {
+    fn all_options(&self) -> Vec<Opt<Config>> {
         section_options(SECTION, Self::options())
     }
 

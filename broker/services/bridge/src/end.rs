@@ -13,12 +13,11 @@ use warren_session::internal::{Client, Queues};
 use warren_session::session::topology::{NewExchange, NewQueue};
 use warren_session::session::{Answer, Refusal, Request};
 
+use crate::context::Context;
 use crate::definition::Bridge;
-use crate::port::{Command, Event, Local, Message, Port};
-pub(crate) use crate::port::{Error, Result};
+use crate::port::{Command, Error, Event, Local, Message, Port, Result};
 use crate::remote::{Remote, Tenant, dial};
 use crate::setter::acts_as;
-use crate::supervisor::Context;
 
 /// The address under which local ends log in and are counted.
 const LOOPBACK: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);

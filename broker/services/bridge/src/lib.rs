@@ -15,10 +15,13 @@
 //! - A fenced owner can still publish what it holds until it finds out. Its successor's copies are marked as repeats.
 //! - No status, header or log line has a URI's user, password or query.
 
+mod attempts;
+mod context;
 pub mod definition;
 mod end;
 mod federation;
 pub mod migration;
+mod options;
 pub mod ownership;
 pub mod port;
 pub mod pump;

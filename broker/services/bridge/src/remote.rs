@@ -15,14 +15,12 @@ use warren_client::{self as client, CHANNEL, Connection, methods};
 use warren_codec::amqp091::{Method, ShortStr, put_content};
 
 pub use self::dial::connect;
-pub(crate) use self::dial::{FRAME_MAX, Options, Tenant, client_properties, dial, dial_as};
+pub(crate) use self::dial::{Tenant, client_properties, dial, dial_as};
 use self::polling::Polling;
 use crate::port::{Command, Consumer, Error, Event, Message, Result};
-use crate::supervisor::SocketPermit;
 
 mod dial;
 mod polling;
-mod tls;
 
 /// The socket is not read while the owner has not taken so many bytes of events.
 const EVENT_BYTES_MAX: usize = 4 << 20;
@@ -34,6 +32,9 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(60);
 const LINGER: Duration = Duration::from_secs(2);
 /// Marks a message that may be a repeat for another broker, whose publishers have no flag for that.
 const REPEAT_HEADER: &str = "x-shovel-redelivered";
+
+/// Held for each connection to another broker.
+pub(crate) type SocketPermit = Rc<()>;
 
 /// Dropping it closes the connection.
 pub(crate) struct Remote {

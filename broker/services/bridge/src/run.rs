@@ -1,4 +1,4 @@
-//! The shell of a pump, and the life of a bridge on the node that runs it: attempts, the pauses between them, and its end.
+//! A bridge that runs on this node, and the shell of its pump.
 
 use std::convert::Infallible;
 use std::future::pending;
@@ -7,35 +7,29 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use tokio::sync::{Notify, watch};
-use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tokio::time::{Instant, sleep_until, timeout};
 use warren_codec::amqp091::{Method, ReplyCode};
-use warren_directory::contain::contain_future;
 use warren_machines::metadata::Checkpoint;
 
-use crate::definition::{Bridge, Job, Kind};
-use crate::end::{Dial, End};
+use crate::context::Context;
+use crate::definition::Job;
+use crate::end::End;
 use crate::ownership::{Assignment, Stop};
 use crate::port::{Error, Message, Result};
 use crate::pump::{Caution, Input, Memory, Next, Plan, Pump, STOP_MS};
 use crate::status::{Report, State};
-use crate::supervisor::Context;
-use crate::{federation, shovel};
 
 /// How long a bridge that ends waits for its source, and then for its checkpoint.
-const CLOSE_TIMEOUT: Duration = Duration::from_millis(STOP_MS);
-/// How long a removed bridge tries to delete its queue at the source.
-const CLEAN_UP_TIMEOUT: Duration = Duration::from_secs(10);
-/// The least time between two attempts that no setting delays.
-const RETRY_PAUSE: Duration = Duration::from_secs(1);
+pub(crate) const CLOSE_TIMEOUT: Duration = Duration::from_millis(STOP_MS);
 
 pub(crate) struct Run {
     pub(crate) context: Rc<Context>,
     pub(crate) assignment: Assignment,
     pub(crate) report: Report,
-    stop: watch::Receiver<Option<Stop>>,
+    pub(crate) stop: watch::Receiver<Option<Stop>>,
     pub(crate) memory: watch::Sender<Memory>,
     /// The checkpoint that the metadata have.
-    recorded: watch::Sender<Checkpoint>,
+    pub(crate) recorded: watch::Sender<Checkpoint>,
     /// Is told when the destination queue has to be declared again.
     pub(crate) missing_queue: Notify,
 }
@@ -57,90 +51,6 @@ impl Run {
         let caution = Caution::default();
         let (memory, recorded) = (watch::Sender::new(Memory { checkpoint, caution }), watch::Sender::new(checkpoint));
         Self { context, assignment, report, stop, memory, recorded, missing_queue: Notify::new() }
-    }
-
-    pub(crate) async fn run(self) {
-        if let Some(reason) = &self.assignment.bridge.halt {
-            self.report.enter(State::Failed, reason);
-            return self.stopped().await;
-        }
-        self.report.enter(State::Starting, "");
-        let attempts = async {
-            self.attempts().await;
-            let (last, mut recorded) = (self.memory.borrow().checkpoint, self.recorded.subscribe());
-            tokio::select! {
-                _ = recorded.wait_for(|recorded| *recorded == last) => {}
-                () = async { self.stopped().await; sleep(CLOSE_TIMEOUT).await } => {}
-            }
-        };
-        tokio::select! {
-            () = attempts => {}
-            () = self.record() => {}
-        }
-    }
-
-    /// Stores each new checkpoint.
-    async fn record(&self) {
-        let mut memory = self.memory.subscribe();
-        let is_new = |memory: &Memory| memory.checkpoint != *self.recorded.borrow();
-        while let Ok(checkpoint) = memory.wait_for(is_new).await.map(|memory| memory.checkpoint) {
-            if let Some(change) = self.assignment.record(checkpoint)
-                && self.context.shared.metadata.submit(change).await.is_err()
-            {
-                sleep(RETRY_PAUSE).await;
-            } else {
-                self.recorded.send_replace(checkpoint);
-            }
-        }
-    }
-
-    /// Returns once the bridge is stopped, or has done its work.
-    async fn attempts(&self) {
-        let (bridge, name) = (&self.assignment.bridge, self.assignment.bridge.connection_name());
-        let dial = Dial::of(&self.context, bridge, &name);
-        loop {
-            let began = Instant::now();
-            let attempt = async {
-                match &bridge.job {
-                    Job::Shovel(shovel) => shovel::attempt(self, dial, shovel).await,
-                    Job::Link(link) if link.kind == Kind::Exchange => {
-                        federation::attempt_exchange(self, dial, link).await
-                    }
-                    Job::Link(link) => federation::attempt_queue(self, dial, link).await,
-                }
-            };
-            let result = contain_future(Box::pin(attempt)).await;
-            let result = result.unwrap_or_else(|panic| Err(Error::new(format!("it has crashed: {panic}"))));
-            let Some(error) = result.err().filter(|_| self.stop.borrow().is_none()) else { return };
-            if self.memory.borrow().caution.gives_up() || (error.is_of_message() && bridge.has_remote_source()) {
-                let restart = match bridge.job {
-                    Job::Shovel(_) => format!("restart_shovel -p '{}' '{}'", bridge.vhost, bridge.name),
-                    Job::Link(_) => format!("restart_federation_link {}", bridge.id()),
-                };
-                let reason = format!(
-                    "{}; attempts could use up a delivery limit, so it waits for `warrenctl {restart}`",
-                    error.text
-                );
-                tracing::warn!(vhost = %bridge.vhost, bridge = name, reason, "a bridge has failed");
-                self.report.enter(State::Failed, &reason);
-                return self.stopped().await;
-            }
-            let delay = Duration::from_millis(bridge.flow().reconnect_delay_ms);
-            // A node that drains or shuts down sends its clients to the others, which is no failure.
-            let is_sent_away = error.is(ReplyCode::ConnectionForced)
-                && self.report.status().state != State::Failed
-                && !delay.is_zero();
-            if is_sent_away {
-                self.report.enter(State::Starting, &error.text);
-            } else if self.report.enter(State::Failed, &error.text) {
-                tracing::warn!(vhost = %bridge.vhost, bridge = name, reason = error.text, "a bridge has failed");
-            }
-            let pause = if is_sent_away { RETRY_PAUSE.saturating_sub(began.elapsed()) } else { delay };
-            tokio::select! {
-                () = self.stopped() => return,
-                () = sleep(pause), if !delay.is_zero() => self.report.status().reconnects += 1,
-            }
-        }
     }
 
     /// Fails if the bridge is stopped first.
@@ -243,24 +153,8 @@ impl Run {
         };
     }
 
-    async fn stopped(&self) {
+    pub(crate) async fn stopped(&self) {
         // An error means that the supervisor has ended.
         drop(self.stop.clone().wait_for(Option::is_some).await);
-    }
-}
-
-/// Deletes what a bridge has declared for itself at its source, unless its `successor` uses it.
-pub(crate) async fn clean_up(context: Rc<Context>, bridge: Bridge, successor: Option<Box<Bridge>>) {
-    let name = bridge.connection_name();
-    let dial = Dial::of(&context, &bridge, &name);
-    let delete = async {
-        match &bridge.job {
-            Job::Shovel(shovel) => shovel::clean_up(dial, &bridge, shovel, successor.as_deref()).await,
-            Job::Link(link) => federation::clean_up(dial, link).await,
-        }
-    };
-    if let Err(error) = timeout(CLEAN_UP_TIMEOUT, Box::pin(delete)).await.unwrap_or_else(|elapsed| Err(elapsed.into()))
-    {
-        tracing::warn!(vhost = %bridge.vhost, bridge = name, reason = error.text, "a bridge's queue or binding stays at its source");
     }
 }

@@ -2,22 +2,21 @@
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
-use std::rc::{Rc, Weak};
+use std::rc::Rc;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use actix_rt::Arbiter;
-use tokio::sync::{Notify, watch};
+use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 use warren_directory::clock;
-use warren_directory::contain::contain_future;
-use warren_directory::files::Sockets;
-use warren_machines::metadata::{Catalog, NodeIncarnation};
+use warren_machines::metadata::NodeIncarnation;
 use warren_session::session::host::Shared;
 
+use crate::attempts;
+use crate::context::Context;
 use crate::ownership::{Effect, Facts, Ownership};
-use crate::port::{Error, Result};
-use crate::run::{self, Run};
+use crate::run::Run;
 use crate::status::{Report, Status};
 
 /// How often the supervisor looks for changes in the metadata and the cluster. The bridges themselves have no tick.
@@ -46,17 +45,7 @@ impl Bridges {
     pub fn start(&self, shared: Arc<Shared>, is_predeclared: bool, tls: warren_proto::tls::Settings) {
         let bridges = self.clone();
         Arbiter::new().spawn_fn(move || {
-            let context = Rc::new(Context {
-                shared,
-                sockets: RefCell::default(),
-                sockets_max: Sockets::of_process().bridges,
-                is_predeclared,
-                wake: Notify::new(),
-                decided: Notify::new(),
-                routing_version: watch::Sender::new(0),
-                tls,
-            });
-            actix_rt::spawn(bridges.supervise(context));
+            actix_rt::spawn(bridges.supervise(Rc::new(Context::new(shared, is_predeclared, tls))));
         });
     }
 
@@ -126,7 +115,7 @@ impl Bridges {
                     }
                     Effect::CleanUp(number, bridge, successor) => {
                         let (clean_up, ended) =
-                            (run::clean_up(Rc::clone(&context), *bridge, successor), Rc::clone(&ended));
+                            (attempts::clean_up(Rc::clone(&context), *bridge, successor), Rc::clone(&ended));
                         context.spawn(clean_up, move || ended.borrow_mut().push(number));
                     }
                 }
@@ -141,67 +130,5 @@ impl Bridges {
                 sleep(TICK.min(4 * busy)).await;
             }
         }
-    }
-}
-
-/// Held for each connection to another broker.
-pub(crate) type SocketPermit = Rc<()>;
-
-/// What the bridges of a node use of it.
-pub(crate) struct Context {
-    pub(crate) shared: Arc<Shared>,
-    /// The permits that each vhost holds.
-    sockets: RefCell<BTreeMap<String, Weak<()>>>,
-    sockets_max: usize,
-    /// Makes the supervisor decide before its next tick.
-    wake: Notify,
-    decided: Notify,
-    /// Changes when bindings may have changed.
-    pub(crate) routing_version: watch::Sender<u64>,
-    pub(crate) is_predeclared: bool,
-    /// For connections to other brokers, unless their URIs say otherwise.
-    pub(crate) tls: warren_proto::tls::Settings,
-}
-
-impl Context {
-    pub(crate) fn catalog(&self) -> Arc<Catalog> {
-        self.shared.metadata.view().catalog()
-    }
-
-    pub(crate) fn cluster_name(&self) -> String {
-        let named = self.catalog().cluster_name();
-        named.unwrap_or_else(|| self.shared.limits.cluster_name.clone())
-    }
-
-    /// A vhost leaves an eighth of what it holds to the others.
-    pub(crate) fn socket_permit(&self, vhost: &str) -> Result<SocketPermit> {
-        let mut sockets = self.sockets.borrow_mut();
-        sockets.retain(|_, held| held.strong_count() > 0);
-        let taken: usize = sockets.values().map(Weak::strong_count).sum();
-        let held = sockets.entry(vhost.to_owned()).or_default();
-        if taken + held.strong_count() / 8 >= self.sockets_max {
-            return Err(Error::new("this node's limit of open files allows no more connections"));
-        }
-        let permit = held.upgrade().unwrap_or_default();
-        *held = Rc::downgrade(&permit);
-        Ok(permit)
-    }
-
-    /// Waits until the supervisor has seen the present metadata.
-    pub(crate) async fn next_decision(&self) {
-        self.wake.notify_one();
-        self.decided.notified().await;
-    }
-
-    /// Runs a task, and then `after` and the supervisor.
-    fn spawn(self: &Rc<Self>, task: impl Future + 'static, after: impl FnOnce() + 'static) {
-        let (context, task) = (Rc::clone(self), Box::pin(task));
-        actix_rt::spawn(async move {
-            if let Err(panic) = contain_future(task).await {
-                tracing::error!(%panic, "a bridge's task has crashed");
-            }
-            after();
-            context.wake.notify_one();
-        });
     }
 }

@@ -17,8 +17,8 @@ use warren_cluster::tls::Credentials;
 use warren_config::Config;
 use warren_directory::clock;
 use warren_directory::copies::{self, Copies};
-use warren_directory::files::free_bytes;
 use warren_host::data_dir::{RESERVE, remove};
+use warren_host::resources::free_bytes;
 use warren_store::{RocksStore, WORKING_BYTES};
 
 use crate::joining;

@@ -9,7 +9,6 @@ use super::{
     meter::{Total, Totals},
     options::Options,
     pace::Pace,
-    process::parse_stat,
     report::{Rate, Span, grouped, ms},
     template::{Template, filler, numbers_of, stamp_of},
     uri::Uri,
@@ -285,14 +284,6 @@ fn rates_are_over_the_span_or_up_to_the_last() {
     span.from = at(0, 0);
     span.to = at(0, 0);
     assert_eq!(rate(&span), Rate::default());
-}
-
-#[test]
-fn processor_time_of_a_process_with_a_strange_name() {
-    let line = "7 (a) b (c) S 1 7 7 0 -1 4194304 500 0 0 0 250 50 0 0 20 0 4 0 100 1000 10";
-    assert_eq!(parse_stat(line), Some(3.0));
-    assert_eq!(parse_stat("7 (a"), None);
-    assert_eq!(parse_stat("7 (a) S 1"), None);
 }
 
 #[test]

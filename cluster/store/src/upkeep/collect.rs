@@ -46,7 +46,7 @@ impl Collector {
         let files = disk.places().files.clone();
         let garbage = files.values().filter_map(|usage| usage.len?.checked_sub(usage.live));
         METRICS.garbage_bytes.set(garbage.sum::<u64>().cast_signed());
-        let free = rustix::fs::statvfs(&disk.files.directory).map_or(u64::MAX, |fs| fs.f_bavail * fs.f_frsize);
+        let free = warren_host::resources::free_bytes(&disk.files.directory).unwrap_or(u64::MAX);
         self.failed.retain(|file, (live, free_then)| {
             files.get(file).is_some_and(|usage| usage.live == *live) && free < free_then.saturating_add(disk.file_len)
         });

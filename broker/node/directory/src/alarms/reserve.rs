@@ -10,12 +10,9 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use rustix::fs::{FallocateFlags, fallocate};
-use rustix::io::Errno;
 use warren_host::data_dir::RESERVE;
 use warren_host::resources;
-
-use crate::files::free_bytes;
+use warren_host::resources::free_bytes;
 
 /// The reserve's maximum size: about the most data that the store holds in memory, which it must write out during
 /// recovery.
@@ -132,13 +129,13 @@ fn delete(file: &Path) -> io::Result<()> {
 
 fn make(path: &Path, bytes: u64) -> io::Result<()> {
     let file = OpenOptions::new().write(true).create(true).truncate(true).open(path)?;
-    match fallocate(&file, FallocateFlags::empty(), 0, bytes) {
+    match warren_host::files::allocate(&file, bytes) {
         Ok(()) => Ok(()),
         Err(error) => {
             fs::remove_file(path)?;
             // Another writer has used the free space meanwhile. This is no error: the next adjustment tries again to
             // create the reserve.
-            if error == Errno::NOSPC { Ok(()) } else { Err(error.into()) }
+            if error.kind() == io::ErrorKind::StorageFull { Ok(()) } else { Err(error) }
         }
     }
 }

@@ -8,8 +8,7 @@ use warren_machines::auth::Mechanism;
 use warren_machines::metadata::{Kind, Permission};
 
 use super::Opt;
-use crate::sources::Value;
-use crate::values::{Address, check_name, size, watermark};
+use crate::values::{Address, Value, check_name, size, watermark};
 
 pub fn switch() -> Opt<bool> {
     Opt::new("true|false", Value::boolean)

@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use warren_machines::auth::BackendKind;
 use warren_model::erlang::Term;
 
-use super::Translation;
-use super::entries::{Entry, take_list, text};
-use crate::sources::Value;
+use super::entries::{take_list, text};
+use crate::sections::settings::{Entry, Translation};
+use crate::values::Value;
 
 pub(super) const CACHED: &str = "auth_cache.cached_backend";
 

@@ -5,8 +5,7 @@
 
 use std::sync::LazyLock;
 
-use super::Note;
-use super::entries::Entry;
+use crate::sections::settings::{Entry, Note};
 
 /// An unknown key below these may be a restriction.
 const GUARDED: &str = "{ssl_options,*.ssl_options,auth_*,management,prometheus,definitions,mqtt,web_mqtt}";

@@ -6,8 +6,9 @@ use std::{fs, io};
 
 use regex::Regex;
 
-use super::entries::{Entry, at, read_if_present};
-use crate::Error;
+use super::entries::{at, read_if_present};
+use crate::error::Error;
+use crate::sections::settings::Entry;
 
 /// How deep includes and references may be nested. It ends cycles.
 const DEPTH_MAX: u32 = 8;

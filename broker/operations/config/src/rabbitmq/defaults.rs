@@ -1,10 +1,10 @@
 //! Translates the keys that set defaults and rules for new vhosts, users, queues, channels and messages.
 
-use super::Translation;
-use super::entries::{Entry, take, take_below, take_list};
-use super::keys::{size, switch};
-use crate::Error;
-use crate::sources::Value;
+use super::entries::{take, take_below, take_list};
+use super::keys::switch;
+use crate::error::Error;
+use crate::sections::settings::{Entry, Translation};
+use crate::values::{Value, rabbitmq_size};
 
 /// Keys of default policies for mirroring, for limits in memory and for the format on disk. RabbitMQ 4 has none of these.
 const OBSOLETE: [&str; 3] = ["ha_", "max_in_memory_", "queue_version"];
@@ -92,7 +92,7 @@ fn duration_ms(mut text: &str) -> Option<u64> {
 
 /// Unlike in the keys for memory and disks, `KB`, `MB` and `GB` are powers of 1,024 here.
 fn bytesize(text: &str) -> Option<u64> {
-    size(text.trim_end_matches(['B', 'b']))
+    rabbitmq_size(text.trim_end_matches(['B', 'b']))
 }
 
 fn prefetch(entries: &mut Vec<Entry>, out: &mut Translation) -> Result<(), Error> {

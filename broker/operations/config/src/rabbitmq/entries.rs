@@ -7,8 +7,10 @@ use std::path::{Path, PathBuf};
 
 use warren_model::erlang::{self, Term};
 
-use super::{Note, Translation, backends, classes, conf, shell};
-use crate::{Error, Place, log_directives};
+use super::{backends, classes, conf, shell};
+use crate::error::{Error, Place};
+use crate::sections::settings::{Entry, Note, Translation};
+use crate::values::log_directives;
 
 /// The list of the nodes that form a cluster.
 pub(super) const NODES: &str = "cluster_formation.classic_config.nodes";
@@ -43,13 +45,6 @@ const IMPLIED: [(&str, &str, &str); 3] = [
 
 /// Variables that need no mention in the log: the image sets them, or they ask for what Warren does anyway.
 const SILENT: [&str; 5] = ["CONF_ENV_FILE", "DATA_DIR", "HOME", "PID_FILE", "VERSION"];
-
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Entry {
-    pub(super) key: String,
-    pub value: String,
-    pub place: Place,
-}
 
 impl Entry {
     /// Another entry from the same place.

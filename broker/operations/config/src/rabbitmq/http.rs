@@ -1,10 +1,10 @@
 //! The keys of the HTTP API and the metrics that are no plain options: listeners, origins, parameters and headers.
 
-use super::Translation;
-use super::entries::{Entry, take, take_list};
+use super::entries::{take, take_list};
 use super::keys::address;
-use crate::Place;
-use crate::sources::Value;
+use crate::error::Place;
+use crate::sections::settings::{Entry, Translation};
+use crate::values::Value;
 
 /// The headers that can be added to all responses, each with its key.
 const HEADERS: [(&str, &str); 6] = [

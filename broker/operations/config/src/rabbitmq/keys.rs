@@ -3,33 +3,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::TcpListener;
 
-use warren_host::resources::memory_bytes;
+use warren_host::resources::{is_ipv6_only, memory_bytes};
 use warren_machines::auth::Mechanism;
 
-use super::Translation;
-use super::entries::{Entry, take, take_below, take_list};
-use crate::options::{OPTIONS, Opt};
-use crate::sources::Value;
-use crate::{Address, Error, Limits, Place, log_directives};
-
-/// How RabbitMQ writes the value of an option.
-pub enum Spelling {
-    Same,
-    /// A boolean, which may also be `on` or `off`.
-    Switch,
-    /// The path of a URL, which may lack its first slash.
-    Path,
-    /// Pairs of RabbitMQ's word and ours. Any other value stays as it is.
-    Words(&'static [(&'static str, &'static str)]),
-    /// A limit for which our 0 means that there is none.
-    Count,
-    /// How a queue's leader is chosen. RabbitMQ takes a word that it does not know for `client-local`.
-    Locator,
-    /// The name of a log level.
-    Level,
-    /// A number or a size. RabbitMQ's ways to say "no limit" are the greatest value of the option.
-    Limit,
-}
+use super::entries::{take, take_below, take_list};
+use crate::error::{Error, Place};
+use crate::options::{Opt, Spelling};
+use crate::sections::settings::{Entry, OPTIONS, Translation};
+use crate::sections::{Config, Limits};
+use crate::values::{Address, Value, log_directives, rabbitmq_size};
 
 const UNLIMITED: [&str; 4] = ["0", "infinity", "undefined", "false"];
 pub(super) const SWITCH: &[(&str, &str)] = &[("on", "true"), ("off", "false")];
@@ -53,7 +35,7 @@ pub(super) fn translate(entries: &mut Vec<Entry>, out: &mut Translation) -> Resu
 
 /// Translates the keys that an option declares. `complete` makes the whole keys from those in the declaration.
 pub(super) fn declared(
-    option: &Opt,
+    option: &Opt<Config>,
     complete: impl Fn(&str) -> String,
     entries: &mut Vec<Entry>,
     out: &mut Translation,
@@ -92,27 +74,8 @@ pub(super) fn declared(
     Ok(())
 }
 
-/// Parses a size with RabbitMQ's units, ignoring case: `k`, `kiB`, `M`, `Mi`, `MiB`, ... are powers of 1,024; `kB`, `MB`,
-/// ... are powers of 1,000.
-pub fn size(text: &str) -> Option<u64> {
-    let text = text.trim().to_ascii_lowercase();
-    let digits = text.len() - text.trim_start_matches(|c: char| c.is_ascii_digit()).len();
-    let (number, unit) = text.split_at(digits);
-    let mut letters = unit.chars();
-    let power = match letters.next() {
-        None => return number.parse().ok(),
-        Some(letter) => u32::try_from("kmgtp".find(letter)?).ok()? + 1,
-    };
-    let factor = match letters.as_str() {
-        "" | "i" | "ib" => 1_024_u64.pow(power),
-        "b" => 1_000_u64.pow(power),
-        _ => return None,
-    };
-    number.parse::<u64>().ok()?.checked_mul(factor)
-}
-
 fn bytes(entry: &Entry) -> Result<u64, Error> {
-    size(entry.value.trim_matches('"'))
+    rabbitmq_size(entry.value.trim_matches('"'))
         .ok_or_else(|| entry.wrong("must be a whole number, or a size such as 2GB or 256MiB"))
 }
 
@@ -145,10 +108,8 @@ fn amqp_listeners(entries: &mut Vec<Entry>, out: &mut Translation) -> Result<(),
 
 /// The host of a listener for all interfaces.
 pub fn everywhere() -> &'static str {
-    // A socket for all IPv6 addresses also takes IPv4, unless the system says otherwise.
-    let is_v6_only = std::fs::read_to_string("/proc/sys/net/ipv6/bindv6only").is_ok_and(|text| text.trim() == "1");
     match TcpListener::bind("[::]:0") {
-        Ok(_) if !is_v6_only => "[::]",
+        Ok(_) if !is_ipv6_only() => "[::]",
         _ => "0.0.0.0",
     }
 }

@@ -2,9 +2,9 @@
 
 use warren_model::erlang::Term;
 
-use super::Translation;
-use super::entries::{Entry, take_list, text};
-use crate::sources::Value;
+use super::entries::{take_list, text};
+use crate::sections::settings::{Entry, Translation};
+use crate::values::Value;
 
 const SERVERS: &str = "auth_ldap.servers";
 

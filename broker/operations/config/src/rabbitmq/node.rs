@@ -10,11 +10,13 @@ use std::process::Command;
 use sha2::{Digest as _, Sha256};
 use warren_host::data_dir::{INCARNATION, LOG};
 
-use super::entries::{Entry, NODES, Variables, read_if_present, take, take_list};
+use super::Reader;
+use super::entries::{NODES, Variables, read_if_present, take, take_list};
 use super::keys::address;
-use super::{Note, Reader, Translation};
-use crate::sources::Value;
-use crate::{Config, Error, Node, Place, RabbitMq, SECRET_LEN_MIN};
+use crate::error::{Error, Place};
+use crate::sections::settings::{Entry, Note, Translation};
+use crate::sections::{Config, Node, RabbitMq, SECRET_LEN_MIN};
+use crate::values::Value;
 
 /// The port between RabbitMQ's nodes, which firewalls and network policies already allow.
 const CLUSTER_PORT: &str = "25672";

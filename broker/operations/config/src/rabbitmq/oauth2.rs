@@ -5,10 +5,10 @@ use std::collections::BTreeMap;
 use serde_json::{Map, Value as Json};
 use warren_model::erlang::Term;
 
-use super::Translation;
-use super::entries::{Entry, take_list, text};
-use crate::Error;
-use crate::sources::Value;
+use super::entries::{take_list, text};
+use crate::error::Error;
+use crate::sections::settings::{Entry, Translation};
+use crate::values::Value;
 
 /// Must precede the translation of the TLS options.
 pub(super) fn translate(entries: &mut Vec<Entry>, out: &mut Translation) -> Result<(), Error> {

@@ -5,8 +5,9 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use super::entries::{Entry, at};
+use super::entries::at;
 use super::node::host;
+use crate::sections::settings::Entry;
 
 /// Stands for a part of a value that only a shell could compute. No real variable contains it.
 pub(super) const UNKNOWN: &str = "\0";

@@ -1,11 +1,10 @@
 //! Erlang's TLS options, which RabbitMQ has below a key of its own for each kind of listener and for each client.
 
-use super::Translation;
-use super::entries::{Entry, take, take_list};
+use super::entries::{take, take_list};
 use super::keys::{SWITCH, declared};
-use crate::options::OPTIONS;
-use crate::sources::Value;
-use crate::{Error, Place};
+use crate::error::{Error, Place};
+use crate::sections::settings::{Entry, OPTIONS, Translation, find};
+use crate::values::Value;
 
 /// The prefix of our options, and RabbitMQ's keys that have the same options below them.
 const OWNERS: &[(&str, &[&str])] = &[
@@ -53,7 +52,7 @@ pub(super) fn translate(entries: &mut Vec<Entry>, out: &mut Translation) -> Resu
             declared(option, |key| keys(&key[1..]).join(" "), entries, out)?;
         }
 
-        let is_client = crate::options::find(&option("fail_if_no_peer_cert")).is_none();
+        let is_client = find(&option("fail_if_no_peer_cert")).is_none();
         let demands = keys("fail_if_no_peer_cert");
         if let Some(verify) = take(entries, &keys("verify").join(" ")) {
             let verifies = verify.value == "verify_peer";

@@ -7,7 +7,7 @@ use warren_machines::metadata::Parameter;
 use warren_model::types::{ShortStr, Table, from_json};
 
 use super::Flow;
-use crate::remote::Options;
+use crate::options::Options;
 
 const PREFETCH_DEFAULT: u16 = 1_000;
 /// Every running link has copies of its URI, and compares all of its upstream's at each tick.

@@ -20,7 +20,8 @@ use warren_session::session::{Reason, Refusal};
 
 use super::frames::{CLOSE_STEP_MS, End, Frames, Phase};
 use super::{RELAYED, parsed_uris};
-use crate::remote::{FRAME_MAX, dial_as};
+use crate::options::FRAME_MAX;
+use crate::remote::dial_as;
 
 /// An end is not read while so many bytes wait for the other.
 const OUTPUT_BYTES_MAX: usize = 64 << 10;

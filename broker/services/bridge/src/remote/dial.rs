@@ -4,17 +4,15 @@ use std::time::Duration;
 
 use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep_until, timeout, timeout_at};
-use warren_client::{Connection, Socket, Stream, Tuning, methods};
+use warren_client::{Connection, Socket, Stream, methods};
+use warren_cluster::tls::Credentials;
 use warren_codec::amqp091::{Method, ShortStr, Table};
 use warren_codec::uri::Uri;
 use warren_machines::auth::Principal;
 use warren_proto::tls::Settings;
 
-use super::tls;
-use crate::end::{Error, Result};
-
-/// The largest frames that are accepted, whatever the peer and the URI allow.
-pub(crate) const FRAME_MAX: u32 = 8 << 20;
+use crate::options::{FRAME_MAX, Options, tls_settings};
+use crate::port::{Error, Result};
 
 /// How long a tenant's peer has to greet: the name, TCP, TLS and AMQP take five round trips, of 300 ms around the world,
 /// and a lost packet takes a second. No failure is reported sooner, or its time would tell an open port from a closed one.
@@ -40,40 +38,7 @@ impl Tenant<'_> {
     }
 }
 
-/// The values in a URI's query, or RabbitMQ's defaults.
-pub(crate) struct Options {
-    tuning: Tuning,
-    timeout_ms: u64,
-    /// SASL mechanisms, the preferred one first.
-    mechanisms: Vec<&'static str>,
-}
-
 impl Options {
-    /// Fails if a known key has an invalid value.
-    pub(crate) fn of(uri: &Uri) -> Result<Self, String> {
-        let number = |key: &str, default: i64| {
-            let given = uri.option(key).map_or(Ok(default), str::parse).map(|given| given.max(0).unsigned_abs());
-            given.map_err(|_| format!("{key} is not a number in its range"))
-        };
-        let mechanism = |name: &String| {
-            let name = name.strip_prefix("amqp_auth_mechanisms:").unwrap_or(name);
-            let known = ["PLAIN", "AMQPLAIN", "EXTERNAL"].into_iter().find(|known| known.eq_ignore_ascii_case(name));
-            known.ok_or("auth_mechanism is not plain, amqplain or external")
-        };
-        // RabbitMQ's demonstration mechanism proves the same password as the default ones.
-        let named = uri.query.iter().filter(|(key, name)| key == "auth_mechanism" && !name.ends_with("crdemo"));
-        let named: Vec<_> = named.map(|(_, name)| mechanism(name)).collect::<Result<_, _>>()?;
-        if uri.is_tls {
-            tls::settings(uri, Settings::default())?;
-        }
-        let heartbeat_s = number("heartbeat", 10)?.try_into().unwrap_or(u16::MAX);
-        let timeout_ms = number("connection_timeout", 60_000)?;
-        let channel_max = number("channel_max", 0)?.try_into().unwrap_or(0);
-        let frame_max = number("frame_max", 0)?.try_into().ok().filter(|max| (1..FRAME_MAX).contains(max));
-        let tuning = Tuning { channel_max, frame_max: frame_max.unwrap_or(FRAME_MAX), heartbeat_s };
-        Ok(Self { tuning, timeout_ms, mechanisms: if named.is_empty() { vec!["PLAIN", "AMQPLAIN"] } else { named } })
-    }
-
     async fn in_time(&self, dialed: impl Future<Output = Result<Connection>>) -> Result<Connection> {
         let late = |_| Error::new(format!("no answer within {} ms", self.timeout_ms));
         timeout(Duration::from_millis(self.timeout_ms), dialed).await.map_err(late)?
@@ -88,7 +53,13 @@ pub async fn connect(uri: &Uri, tls: &Settings) -> Result<Box<dyn Stream>, Strin
 
 async fn secure(uri: &Uri, tls: &Settings, socket: TcpStream) -> Result<Box<dyn Stream>> {
     socket.set_nodelay(true)?;
-    Ok(if uri.is_tls { Box::new(tls::connect(uri, tls, socket).await?) } else { Box::new(socket) })
+    if !uri.is_tls {
+        return Ok(Box::new(socket));
+    }
+    // The files are read for each connection, so renewed ones count from the next.
+    let settings = tls_settings(uri, tls.clone()).map_err(Error::new)?;
+    let credentials = tokio::task::spawn_blocking(|| Credentials::read_for_client(settings)).await??;
+    Ok(Box::new(credentials.connect(&uri.host, socket).await?))
 }
 
 /// Logs in with these client properties, at an address that an administrator has chosen.

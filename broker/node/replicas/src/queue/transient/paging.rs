@@ -12,8 +12,7 @@
 //! in short steps: the kernel would write it back in long bursts, and the Raft log's syncs would wait behind them.
 
 use std::fs::File;
-use std::io::{self, IoSliceMut};
-use std::num::NonZeroU64;
+use std::io::{self};
 use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
@@ -22,8 +21,7 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::task::Poll;
 
 use bytes::Bytes;
-use rustix::fs::{Advice, FallocateFlags, fadvise, fallocate};
-use rustix::io::{Errno, ReadWriteFlags, preadv2};
+use warren_host::files;
 
 /// The length after which a new file is begun, far below what file systems allow.
 const FILE_LEN: u64 = 64 << 30;
@@ -224,7 +222,7 @@ impl PagingFiles {
         self.settle();
         let (file, _) = self.reserve(0).expect("there is a file");
         file.sync_data().expect("the disk works");
-        fadvise(&file, 0, None, Advice::DontNeed).expect("it is a regular file");
+        files::evict(&file);
     }
 
     /// The file space that was not freed, in bytes.
@@ -285,8 +283,7 @@ impl Shared {
     }
 
     fn free(&self, hole: &Hole) {
-        let flags = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
-        if fallocate(&hole.file, flags, hole.start, hole.end - hole.start).is_err() {
+        if files::punch_hole(&hole.file, hole.start, hole.end - hole.start).is_err() {
             self.has_holes.store(false, Ordering::Relaxed);
         }
     }
@@ -307,17 +304,14 @@ impl Paged {
             return Poll::Ready(Ok(unwritten.bytes.clone()));
         }
         let mut bytes = vec![0; self.len];
-        let cached = match preadv2(&self.file, &mut [IoSliceMut::new(&mut bytes)], self.start, ReadWriteFlags::NOWAIT) {
-            Err(Errno::AGAIN) => Ok(0),
+        let cached = match files::read_cached(&self.file, &mut bytes, self.start) {
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => Ok(0),
             cached => cached,
         };
         // If the file system cannot tell what is cached, the read has to wait.
         let (may_wait, cached) = (may_wait || cached.is_err(), cached.unwrap_or(0));
         let (rest, at) = (&mut bytes[cached..], self.start + cached as u64);
-        if !may_wait
-            && !rest.is_empty()
-            && fadvise(&self.file, at, NonZeroU64::new(rest.len() as u64), Advice::WillNeed).is_ok()
-        {
+        if !may_wait && !rest.is_empty() && files::prefetch(&self.file, at, rest.len() as u64).is_ok() {
             return Poll::Pending;
         }
         Poll::Ready(self.file.read_exact_at(rest, at).map(|()| bytes.into()))

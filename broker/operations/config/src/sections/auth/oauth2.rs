@@ -2,10 +2,12 @@
 
 use warren_proto::tls::Settings as TlsSettings;
 
+use crate::error::{Conflict, require};
+use crate::options::Spelling::{Same, Switch, Words};
 use crate::options::parsers::*;
 use crate::options::{Opt, fields, sections};
-use crate::rabbitmq::Spelling::{Same, Switch, Words};
-use crate::{Conflict, Secret, require, tls};
+use crate::sections::tls;
+use crate::values::Secret;
 
 const ALGORITHMS: &str = "RS256 RS384 RS512 PS256 PS384 PS512 ES256 ES384 EdDSA HS256 HS384 HS512";
 

@@ -7,8 +7,8 @@ use std::collections::BTreeMap;
 use warren_machines::metadata::{ApplyTo, Change, Limits, SetPolicy, VHOST_LIMITS};
 use warren_model::pattern::Pattern;
 
-use crate::sources::Value;
-use crate::{PasswordRules, Secret};
+use crate::sections::PasswordRules;
+use crate::values::{Secret, Value};
 
 /// Gives `value` to the new vhosts whose names match a regular expression.
 #[derive(Debug, Clone, PartialEq, Eq)]

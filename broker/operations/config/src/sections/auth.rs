@@ -3,10 +3,11 @@
 use warren_machines::auth::{BackendKind, BackendPair};
 use warren_proto::tls::Settings as TlsSettings;
 
+use crate::options::Spelling::{Limit, Same, Switch};
 use crate::options::parsers::*;
 use crate::options::{Opt, fields, sections};
-use crate::rabbitmq::Spelling::{Limit, Same, Switch};
-use crate::{Secret, tls};
+use crate::sections::tls;
+use crate::values::Secret;
 
 pub mod console;
 pub mod ldap;

@@ -6,10 +6,12 @@ use warren_machines::auth::{BackendKind, BackendPair};
 use warren_proto::tls::Settings as TlsSettings;
 
 pub use self::query::{Operand, Piece, Query, Template};
+use crate::error::{Conflict, require};
+use crate::options::Spelling::{Same, Switch, Words};
 use crate::options::parsers::*;
 use crate::options::{Opt, fields, sections};
-use crate::rabbitmq::Spelling::{Same, Switch, Words};
-use crate::{Address, Config, Conflict, Secret, require, tls};
+use crate::sections::{Config, tls};
+use crate::values::{Address, Secret};
 
 mod query;
 

@@ -2,10 +2,11 @@
 
 use warren_proto::tls::{CrlCheck, Password, Settings, VERSIONS};
 
+use crate::error::{Conflict, require};
+use crate::options::Spelling::{Same, Switch, Words};
 use crate::options::parsers::{list, number, one_of, optional, switch};
 use crate::options::{Opt, fields, prefixed};
-use crate::rabbitmq::Spelling::{Same, Switch, Words};
-use crate::{Config, Conflict, Tls, require};
+use crate::sections::{Config, Tls};
 
 const CRL_CHECKS: &[(&str, CrlCheck)] = &[
     ("off", CrlCheck::Off),

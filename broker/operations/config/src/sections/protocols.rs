@@ -5,10 +5,11 @@ use std::collections::BTreeSet;
 use std::fmt::Debug;
 use std::sync::OnceLock;
 
-use crate::listeners::Listener;
+use crate::error::{Conflict, Error};
 use crate::options::{self, Opt};
-use crate::rabbitmq::{Entry, Translation};
-use crate::{Config, Conflict, Error};
+use crate::sections::Config;
+use crate::sections::listeners::Listener;
+use crate::sections::settings::{Entry, Translation};
 
 /// Each protocol's section, with its defaults.
 static DEFAULTS: OnceLock<Vec<Box<dyn Section>>> = OnceLock::new();
@@ -25,7 +26,7 @@ pub fn register(defaults: Vec<Box<dyn Section>>) {
 /// A protocol's section.
 pub trait Section: Dynamic + Debug + Send + Sync {
     /// Its options: see [`section_options`].
-    fn all_options(&self) -> Vec<Opt>;
+    fn all_options(&self) -> Vec<Opt<Config>>;
 
     /// Its listeners, including the disabled ones.
     fn listeners(&self, config: &Config) -> Vec<Listener>;
@@ -63,7 +64,7 @@ impl<S: Section + Clone + PartialEq> Dynamic for S {
 }
 
 /// Makes the options of a section, which has this name, options of the whole configuration.
-pub fn section_options<S: Section>(name: &'static str, own: Vec<Opt<S>>) -> Vec<Opt> {
+pub fn section_options<S: Section>(name: &'static str, own: Vec<Opt<S>>) -> Vec<Opt<Config>> {
     let mut all = Vec::new();
     options::add(&mut all, name, &[], |config: &mut Config| config.protocols.get_mut(), own);
     all

@@ -5,7 +5,8 @@ use std::sync::LazyLock;
 
 use warren_proto::tls::Settings;
 
-use crate::{Address, Config};
+use crate::sections::Config;
+use crate::values::Address;
 
 /// What a listener serves. Listings have this order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

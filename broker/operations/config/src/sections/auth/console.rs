@@ -3,10 +3,12 @@
 use warren_machines::auth::BackendKind;
 
 use super::oauth2::is_https;
+use crate::error::{Conflict, require};
+use crate::options::Spelling::{Same, Switch};
 use crate::options::parsers::*;
 use crate::options::{Opt, fields, sections};
-use crate::rabbitmq::Spelling::{Same, Switch};
-use crate::{Config, Conflict, Secret, require};
+use crate::sections::Config;
+use crate::values::Secret;
 
 /// The parameters that the flow sets itself.
 const RESERVED: &str = "client_id client_secret redirect_uri response_type state code code_challenge \

@@ -67,7 +67,7 @@ elif [ -n "${WARREN_NODES:-}" ] && [ "$WARREN_NODES" != "$SIZE" ]; then
   die "The cluster in $DIR has $SIZE nodes, and WARREN_NODES says $WARREN_NODES"
 fi
 mapfile -t NODES < <(seq "$SIZE")
-BIN=${WARREN_BIN:-${CARGO_TARGET_DIR:-$HOME/.cache/warren-target}/release}
+BIN=${WARREN_BIN:-${CARGO_TARGET_DIR:-$HOME/.cache/warren-target}/debug}
 READY_S=120
 STOP_S=30
 # A drill keeps a record of each message in memory, so its length and its rate, in messages per second, are limited.

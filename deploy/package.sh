@@ -4,7 +4,7 @@
 #   deb        DIR/warren_VERSION_ARCHITECTURE.deb
 #   tar        DIR/warren-VERSION-linux-ARCHITECTURE.tar.gz, to unpack in /usr/local
 #   programs   DIR/programs: the files that the Dockerfile adds to its base
-# --program  a `warren` that is built already. Without it, the script builds one with the profile `dist`, and for the
+# --program  a `warren` that is built already. Without it, the script builds one with the profile `release`, and for the
 #            image also rabbitmqadmin. With it, the image gets a rabbitmqadmin that lies beside FILE.
 # --out      the default is `packages` in the target directory.  --name: the default is `warren`.
 set -euo pipefail
@@ -37,13 +37,13 @@ wants() { is_in "$1" "${wanted[@]}"; }
 
 if [ -z "$program" ]; then
   prepare_build
-  BUILD_PROFILE=dist
-  build 'the shipped program' cargo build --profile dist --locked --package warren-broker --no-default-features
-  program=$CARGO_TARGET_DIR/dist/warren
+  BUILD_PROFILE=release
+  build 'the shipped program' cargo build --release --locked --package warren-broker
+  program=$CARGO_TARGET_DIR/release/warren
   if wants image || wants programs; then
     # RabbitMQ's image has this client of the HTTP API, and scripts run it inside the container.
     build rabbitmqadmin cargo install --locked --root "$CARGO_TARGET_DIR/tools" "$RABBITMQADMIN"
-    cp "$CARGO_TARGET_DIR/tools/bin/rabbitmqadmin" "$CARGO_TARGET_DIR/dist/"
+    cp "$CARGO_TARGET_DIR/tools/bin/rabbitmqadmin" "$CARGO_TARGET_DIR/release/"
   fi
 fi
 TARGET=${CARGO_TARGET_DIR:-$HOME/.cache/warren-target}

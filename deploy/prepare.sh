@@ -109,11 +109,13 @@ prepare_build() {
   pkg-config --exists openssl 2>/dev/null || [ -n "${OPENSSL_DIR:-}" ] || packages+='libssl-dev '
   # bindgen needs libclang and its headers at build time.
   compgen -G '/usr/lib/llvm-*/lib/libclang*.so*' >/dev/null || [ -n "${LIBCLANG_PATH:-}" ] || packages+='libclang-dev '
-  # .cargo/config.toml names this library.
-  [ "$(uname -m)" != x86_64 ] ||
-    [ -e "${X86_64_UNKNOWN_LINUX_GNU_JEMALLOC_OVERRIDE:-/usr/lib/x86_64-linux-gnu/libjemalloc_pic.a}" ] || packages+=libjemalloc-dev
+  # Debian's jemalloc saves the build of the bundled one. The file is for plain `cargo` commands too.
+  local jemalloc=/usr/lib/x86_64-linux-gnu/libjemalloc_pic.a
+  [ "$(uname -m)" != x86_64 ] || [ -e $jemalloc ] || ! command -v apt-get >/dev/null || packages+=libjemalloc-dev
   # shellcheck disable=SC2086 # a list of words
   install $packages
+  [ ! -e $jemalloc ] || [ -e "$TOP/.cargo/local.toml" ] || [ ! -w "$TOP/.cargo" ] ||
+    echo "env.X86_64_UNKNOWN_LINUX_GNU_JEMALLOC_OVERRIDE = \"$jemalloc\"" >"$TOP/.cargo/local.toml"
 
   if [ -z "${CARGO_TARGET_DIR:-}" ]; then
     export CARGO_TARGET_DIR=$HOME/.cache/warren-target
@@ -131,15 +133,15 @@ install_tool() {
       cargo install --quiet --locked "$1"
 }
 
-# Builds the program `warren` into $CARGO_TARGET_DIR/release.
+# Builds the program `warren` into $CARGO_TARGET_DIR/debug.
 build_program() {
   prepare_build
-  build Warren cargo build --release --locked --workspace --bins
+  build Warren cargo build --locked --workspace --bins
 }
 
 # build WHAT COMMAND...: runs a build in the top directory, where cargo finds its configuration, and shows its progress.
-# If it fails, the script ends with its errors. BUILD_PROFILE is the profile that COMMAND builds.
-BUILD_PROFILE=release
+# If it fails, the script ends with its errors. BUILD_PROFILE is the directory of the profile that COMMAND builds.
+BUILD_PROFILE=debug
 build() {
   local what=$1 log=$CARGO_TARGET_DIR/build.$$.log began=$SECONDS shown=$SECONDS is_first='' status=0
   shift
@@ -179,18 +181,18 @@ in_top() {
 # progress LOG SECONDS IS_FIRST: one line on what a build is doing SECONDS after its start. For a first build it also
 # estimates how much is done, from what lies in the target directory, so that an interrupted build counts on.
 progress() {
-  local what release=$CARGO_TARGET_DIR/$BUILD_PROFILE crates libraries groups own percent=
+  local what profile=$CARGO_TARGET_DIR/$BUILD_PROFILE crates libraries groups own percent=
   what=$(awk '/^ *Compiling / { now = "compiling " $2 } /Blocking waiting/ { now = "waiting for another cargo" }
     /^ *Download/ { now = "" } /network error/ { now = "the network fails; trying again" } END { print now }' "$1")
   if [ -n "$3" ]; then
     # deploy/c++ compiles RocksDB in six groups. Each leaves one large object file; the other objects are small.
-    groups=$(count_files "$release"/build/librocksdb-sys-*/out -name '*.o' -size +100k)
-    libraries=$(count_files "$release/deps" -name '*.rlib')
-    own=$(count_files "$release/deps" -name 'libwarren_*.rlib')
+    groups=$(count_files "$profile"/build/librocksdb-sys-*/out -name '*.o' -size +100k)
+    libraries=$(count_files "$profile/deps" -name '*.rlib')
+    own=$(count_files "$profile/deps" -name 'libwarren_*.rlib')
     crates=$(grep -c '^name = ' "$TOP/Cargo.lock")
     if [ "$groups" -lt 6 ] && grep -q 'Compiling librocksdb-sys' "$1"; then what="compiling RocksDB"; fi
     # The shares of a build's time on 2 cores.
-    percent=$((40 * libraries / crates + 4 * (groups < 6 ? groups : 6) + 3 * (own < 15 ? own : 15)))
+    percent=$((40 * libraries / crates + 4 * (groups < 6 ? groups : 6) + 2 * (own < 22 ? own : 22)))
     percent="$((percent < 99 ? percent : 99)) %"
   fi
   printf '%7s  %s%s' "$(minutes "$2")" "${percent:+$percent, }" "${what:-fetching libraries}"

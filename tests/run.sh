@@ -152,22 +152,22 @@ build_tests() {
       single) targets+=(--test conformance) ;;
     esac
   done
-  cargo build --release --locked --workspace "${targets[@]}"
+  cargo build --locked --workspace "${targets[@]}"
 }
 
 # test_binary NAME ARGUMENT...: runs the test target NAME of any crate.
-test_binary() { cargo test --release --workspace --test "$@"; }
+test_binary() { cargo test --workspace --test "$@"; }
 
 unit() {
   local file targets=(--test first_build)
-  for file in {proto,cluster,broker,broker/*}/tests/*.rs; do
+  for file in {proto,cluster,broker,broker/*,broker/*/*}/tests/*.rs; do
     [ ! -f "$file" ] || targets+=(--test "$(basename "$file" .rs)")
   done
-  cargo test --release --workspace --no-fail-fast --lib --bins "${targets[@]}"
+  cargo test --workspace --no-fail-fast --lib --bins "${targets[@]}"
 }
 
 # It takes all processors and has no real timers, so the suite beside it goes first.
-simulation() { nice cargo test --release --workspace --test simulation; }
+simulation() { nice cargo test --workspace --test simulation; }
 conformance() { test_binary conformance; }
 durability() { test_binary durability; }
 single() { WARREN_NODES=1 conformance; }
@@ -192,7 +192,7 @@ fuzz() {
     [ "${runs:-0}" -gt 0 ] || die "The fuzzer has tried no input"
     echo "1 passed, 0 failed"
   done
-  FUZZ_CASES=${FUZZ_CASES:-2000} cargo test --release --workspace --lib -- clients_can_send_anything
+  FUZZ_CASES=${FUZZ_CASES:-2000} cargo test --workspace --lib -- clients_can_send_anything
 }
 
 chaos() {
@@ -317,7 +317,7 @@ prepare_build
 # shellcheck disable=SC2046 # a list of words
 install $(for name in "${wanted[@]}"; do packages "$name"; done | tr ' ' '\n' | sort -u)
 build 'Warren and its tests' build_tests
-export WARREN_BIN=$CARGO_TARGET_DIR/release
+export WARREN_BIN=$CARGO_TARGET_DIR/debug
 
 began=$SECONDS queued=("${wanted[@]}") running=() started=()
 while [ $((${#queued[@]} + ${#running[@]})) -gt 0 ]; do

@@ -226,7 +226,7 @@ fn uses(roots: &[&str]) -> BTreeMap<String, BTreeSet<String>> {
 }
 
 /// Searches depth-first from `at` for an import cycle: a module that is already on `path`.
-fn circle<'a>(
+fn cycle<'a>(
     uses: &'a BTreeMap<String, BTreeSet<String>>,
     at: &'a str,
     path: &mut Vec<&'a str>,
@@ -240,7 +240,7 @@ fn circle<'a>(
     }
     path.push(at);
     for other in uses.get(at).into_iter().flatten() {
-        if let Some(found) = circle(uses, other, path, done) {
+        if let Some(found) = cycle(uses, other, path, done) {
             return Some(found);
         }
     }
@@ -249,12 +249,12 @@ fn circle<'a>(
 }
 
 #[test]
-fn modules_do_not_use_each_other_in_circles() {
+fn modules_do_not_use_each_other_in_cycles() {
     for uses in [uses(&ROOTS), uses(&[CLUSTER])] {
         let mut done = BTreeSet::new();
         for name in uses.keys() {
-            if let Some(found) = circle(&uses, name, &mut Vec::new(), &mut done) {
-                panic!("modules use each other in a circle: {found}. Move what both need into a module below them.");
+            if let Some(found) = cycle(&uses, name, &mut Vec::new(), &mut done) {
+                panic!("modules use each other in a cycle: {found}. Move what both need into a module below them.");
             }
         }
     }

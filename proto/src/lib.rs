@@ -39,7 +39,7 @@ pub mod queue {
     #![allow(clippy::all, clippy::allow_attributes_without_reason, unreachable_pub, reason = "generated code")]
     include!(concat!(env!("OUT_DIR"), "/warren.queue.rs"));
 
-    impl BridgeOwner {
+    impl LeaseHolder {
         /// The consumer of a client that resumes its deliveries fences its predecessor as a bridge's does, under this number.
         pub const CLIENT: u64 = 0;
     }

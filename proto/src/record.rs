@@ -96,7 +96,7 @@ const KIND_STAT: u8 = 7;
 const KIND_DELETE: u8 = 8;
 const KIND_WRITTEN: u8 = 9;
 const KIND_REPLIES_RECEIVED: u8 = 10;
-const KIND_CLAIMS: u8 = 12;
+const KIND_EARLY_RECEIPTS: u8 = 12;
 const KIND_FENCED: u8 = 13;
 const KIND_GRANT: u8 = 14;
 const KIND_MODIFY: u8 = 15;
@@ -114,7 +114,7 @@ const KIND_ENTRIES_LOST: u8 = 26;
 const KIND_LEASE: u8 = 27;
 const KIND_END_HANDOVER: u8 = 28;
 const KIND_MESSAGES_LOST: u8 = 29;
-const KIND_CHANGE_CUT: u8 = 30;
+const KIND_CHANGE_BACKUP: u8 = 30;
 const KIND_PARTS_LOST: u8 = 31;
 const KIND_RECEIPTS: u8 = 32;
 const KIND_ROOM: u8 = 33;
@@ -470,7 +470,7 @@ pub enum Command<'a> {
     /// Replaces a consumer's credit.
     Grant(queue::Grant),
     /// The session has accepted these early deliveries.
-    Claims(queue::Claims),
+    EarlyReceipts(queue::EarlyReceipts),
     /// The session accepts no more early deliveries from the leaders before a handover.
     Fenced(queue::Fenced),
     /// The session has received all replies up to a sequence number, so the queue can forget which of the session's
@@ -505,8 +505,8 @@ pub enum Command<'a> {
     PartsLost(u64, Vec<NumberRange>),
     /// Tells a stream, which does not track single messages, how many it has lost (system command).
     MessagesLost(queue::MessagesLost),
-    /// Opens, closes or releases the cut of a backup (system command).
-    ChangeCut(queue::ChangeCut),
+    /// Opens, closes or releases a backup's snapshot (system command).
+    ChangeBackup(queue::ChangeBackup),
     /// Changes the queue's settings (system command).
     Configure(queue::Configure),
     /// Changes what the leader may deliver early (system command).
@@ -700,10 +700,14 @@ impl<'a> Commands<'a> {
                 Command::RepliesReceived(queue::RepliesReceived::decode(payload).map_err(invalid("received"))?)
             }
             KIND_GRANT => Command::Grant(queue::Grant::decode(payload).map_err(invalid("grant"))?),
-            KIND_CLAIMS => Command::Claims(queue::Claims::decode(payload).map_err(invalid("claims"))?),
+            KIND_EARLY_RECEIPTS => {
+                Command::EarlyReceipts(queue::EarlyReceipts::decode(payload).map_err(invalid("receipts"))?)
+            }
             KIND_FENCED => Command::Fenced(queue::Fenced::decode(payload).map_err(invalid("fenced"))?),
             KIND_MESSAGES_LOST => Command::MessagesLost(queue::MessagesLost::decode(payload).map_err(invalid("loss"))?),
-            KIND_CHANGE_CUT => Command::ChangeCut(queue::ChangeCut::decode(payload).map_err(invalid("cut"))?),
+            KIND_CHANGE_BACKUP => {
+                Command::ChangeBackup(queue::ChangeBackup::decode(payload).map_err(invalid("snapshot"))?)
+            }
             KIND_LEASE => Command::Lease(queue::Lease::decode(payload).map_err(invalid("lease"))?),
             KIND_END_HANDOVER => Command::EndHandover,
             KIND_TICK => Command::Tick,

@@ -46,7 +46,7 @@ prepare() {
   install $(missing ss iproute2; missing python3 python3)
   if [ -z "${WARREN_BIN:-}" ]; then
     build_program
-    export WARREN_BIN=$CARGO_TARGET_DIR/release
+    export WARREN_BIN=$CARGO_TARGET_DIR/debug
   fi
   [ -x "$WARREN_BIN/warren" ] || die "There is no $WARREN_BIN/warren"
   SLOW_DISK=$BENCH/slow_disk.so

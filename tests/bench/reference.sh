@@ -44,7 +44,7 @@ reference=${WARREN_REFERENCE_BIN:-$commit}
   die "This clone lacks the reference $commit. If it is shallow, run: git fetch --unshallow"
 if [ -z "${WARREN_BIN:-}" ]; then
   build_program
-  WARREN_BIN=$CARGO_TARGET_DIR/release
+  WARREN_BIN=$CARGO_TARGET_DIR/debug
 fi
 [ -n "${WARREN_REFERENCE_BIN:-}" ] || build_reference
 ! cmp -s "$WARREN_REFERENCE_BIN/warren" "$WARREN_BIN/warren" || die "The reference is the same program as $WARREN_BIN/warren"

@@ -124,7 +124,7 @@ class Publisher(threading.Thread):
         return max(later - earlier for earlier, later in zip(times, times[1:]))
 
 
-def pauses(cluster, options, hit, mend):
+def pauses(cluster, options, hit, repair):
     queue, found = "survival", []
     connection = cluster.connect(0)
     connection.channel().queue_declare(queue, durable=True, arguments=QUORUM)
@@ -140,7 +140,7 @@ def pauses(cluster, options, hit, mend):
         # Wait for 500 more confirms, because the publisher may stall more than once.
         enough = len(publisher.confirmed) + 500
         await_(lambda: publisher.error or len(publisher.confirmed) > enough, "no confirms any more")
-        mend(leader)
+        repair(leader)
         publisher.ending = True
         publisher.join(PATIENCE_S)
         if publisher.error:

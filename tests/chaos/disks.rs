@@ -145,7 +145,7 @@ fn one_fails<T>(
     options: &[(&str, &str)],
     says: &str,
     fail: impl Fn(&mut Cluster, &Disk) -> T,
-    mend: impl Fn(T, &Disk),
+    repair: impl Fn(T, &Disk),
 ) {
     // Fail the disk of the queue's leader, which also has clients connected.
     let (mut cluster, disks) = cluster(&[0], options);
@@ -159,7 +159,7 @@ fn one_fails<T>(
     assert_eq!(status.code(), Some(STORE_FAILED), "{what}: {log}");
     assert!(log.contains(says), "{what}: {} does not say {says:?}: {log}", name(0));
     load.await_confirms(PROGRESS, PATIENCE);
-    mend(failure, &disks[0]);
+    repair(failure, &disks[0]);
     cluster.start_node(0);
     load.await_confirms(PROGRESS, PATIENCE);
     cluster.await_healthy();

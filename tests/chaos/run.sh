@@ -18,7 +18,7 @@ case ${1:-} in -h | --help) usage; exit 0 ;; esac
 install $(missing python3 python3; missing ip iproute2; missing iptables iptables; missing ping iputils-ping)
 if [ -z "${WARREN_BIN:-}" ]; then
   build_program
-  export WARREN_BIN=$CARGO_TARGET_DIR/release
+  export WARREN_BIN=$CARGO_TARGET_DIR/debug
 fi
 clients=${WARREN_CHAOS_DIR:-$HOME/.cache/warren-chaos}/python
 if ! "$clients/bin/python" -c 'import pika' 2>/dev/null; then

@@ -136,7 +136,7 @@ fn publishes_to_a_queue_being_deleted_are_answered() {
     let (channel, deleting) = (client.channel(), deleter.channel());
     client.confirm(channel);
     for round in 0..5 {
-        let queue = case.declared(&mut client, channel, &format!("doomed{round}"));
+        let queue = case.declared(&mut client, channel, &format!("deleted{round}"));
         for _ in 0..200 {
             client.publish(channel, "", &queue, &Properties::persistent(), b"either way");
         }

@@ -52,7 +52,7 @@ fn list_queues_has_all_columns() {
     ];
     let columns: Vec<&str> = expected.iter().map(|(name, _)| *name).collect();
     // RabbitMQ updates its queue statistics only periodically.
-    client.until("the queue's figures are known", |_| {
+    client.until("the queue's metrics are known", |_| {
         let found = queue_row(vhost, "waits", &columns);
         found.iter().map(|(name, value)| (name.as_str(), value.as_str())).eq(expected).then_some(())
     });

@@ -385,7 +385,7 @@ fn a_restore_keeps_the_types_of_queues_and_arguments_and_says_what_it_leaves_as_
     cluster.finish();
 }
 
-/// A backup whose cuts are closed, and whose output nobody reads.
+/// A backup whose snapshots are closed, and whose output nobody reads.
 struct Stalled(Child, [u8; 13]);
 
 impl Stalled {

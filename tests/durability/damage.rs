@@ -1,4 +1,4 @@
-//! A node's store is damaged or outdated. It mends itself, and no confirmed message is lost, whichever node starts
+//! A node's store is damaged or outdated. It repairs itself, and no confirmed message is lost, whichever node starts
 //! first.
 
 use std::fs;
@@ -76,9 +76,9 @@ fn one_of_three(what: &str, injure: impl Fn(&mut Cluster)) {
     cluster.spawn(2);
     match is_empty {
         true => cluster.await_healthy(),
-        false => await_mended(&mut cluster, 2),
+        false => await_repaired(&mut cluster, 2),
     }
-    // Kill a healthy node, so that the quorum depends on the mended one.
+    // Kill a healthy node, so that the quorum depends on the repaired one.
     cluster.kill(1);
     publish(&cluster, 0, COUNT + 50..COUNT + 60);
     cluster.lead(0, QUEUE, 2);
@@ -88,7 +88,7 @@ fn one_of_three(what: &str, injure: impl Fn(&mut Cluster)) {
 
 /// Waits until the node has set a store aside, has caught up, and has deleted that store.
 #[track_caller]
-fn await_mended(cluster: &mut Cluster, node: usize) {
+fn await_repaired(cluster: &mut Cluster, node: usize) {
     await_some("the set-aside store is deleted", PATIENCE, || {
         let mut places = fs::read_dir(cluster.data(node).join("set-aside")).map_err(|error| error.to_string())?;
         places.next().map_or(Ok(()), |place| Err(format!("{place:?}")))
@@ -154,7 +154,7 @@ fn a_node_that_is_restored_from_an_old_copy_catches_up() {
     fs::remove_dir_all(&data).expect("the data can be removed");
     copy(&old, &data);
     cluster.spawn(2);
-    await_mended(&mut cluster, 2);
+    await_repaired(&mut cluster, 2);
     cluster.lead(0, QUEUE, 2);
     all_there("old copy", &cluster, 2, COUNT);
     cluster.finish();
@@ -168,7 +168,7 @@ fn a_queue_without_other_replicas_outlives_the_replacement_of_its_store() {
     fs::remove_file(cluster.data(2).join("log/CURRENT")).expect("a store has this file");
     cluster.start_node(2);
     all_there("only replica", &cluster, 0, COUNT);
-    await_mended(&mut cluster, 2);
+    await_repaired(&mut cluster, 2);
     cluster.finish();
 }
 
@@ -187,7 +187,7 @@ fn a_node_whose_store_is_damaged_again_and_again_stops() {
     for _ in 0..3 {
         damage(&mut cluster);
         cluster.start_node(2);
-        await_mended(&mut cluster, 2);
+        await_repaired(&mut cluster, 2);
     }
     damage(&mut cluster);
     let failed = cluster.refused(2, &[]);

@@ -1,4 +1,4 @@
-//! The users of other backends in the HTTP API, in the console's sign-in, and as the setters of bridges.
+//! The users of other backends in the HTTP API, in the console's sign-in, and as the owners of bridges.
 
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::net::TcpListener;
@@ -156,7 +156,7 @@ fn check_namesake(cluster: &Cluster, api: &Api, who: &str, password: &str) {
     api.ok(who, "PUT parameters/shovel/%2F/s", &shovel("amqp://guest:guest@", "secret"));
     api.await_text(who, "shovels", "only an administrator's bridge");
 
-    // An import checks no permissions, so only the stored setter keeps this shovel from the queue.
+    // An import checks no permissions, so only the stored owner keeps this shovel from the queue.
     let mut parameters = api.get(GUEST, "definitions/%2F")["parameters"].take();
     assert!(!parameters.to_string().contains(password));
     parameters[0]["value"] = shovel("amqp://", "secret")["value"].take();

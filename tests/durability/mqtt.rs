@@ -220,25 +220,25 @@ fn sessions_retained_messages_and_wills_survive_a_restart_and_a_backup() {
 }
 
 #[test]
-fn a_crowd_changes_the_metadata_less_often_than_it_has_devices() {
+fn a_fleet_changes_the_metadata_less_often_than_it_has_devices() {
     let cluster = cluster_of_one();
     let entries = || {
         let rows = cluster.rows(ALONE, &["metadata_store_status"]).expect("the node runs");
         rows[0]["Commit Index"].as_u64().expect("a number")
     };
-    // A node has at most 256 exact bindings. The second crowd finds a wide one. Filters change in batches.
-    let crowds = [1..400, 0..125].map(|expected| {
+    // A node has at most 256 exact bindings. The second fleet finds a wide one. Filters change in batches.
+    let fleets = [1..400, 0..125].map(|expected| {
         let (before, uri) = (entries(), format!("mqtt://{}", cluster.mqtt_address(ALONE)));
-        let mut crowd =
-            Running::start(own(warren()).args(["perf", "--crowd", "500", "--seconds", "600", "--uri", &uri]));
-        let lines = [(); 2].map(|()| crowd.next_line());
+        let mut fleet =
+            Running::start(own(warren()).args(["perf", "--fleet", "500", "--seconds", "600", "--uri", &uri]));
+        let lines = [(); 2].map(|()| fleet.next_line());
         assert!(lines[1].contains("a broadcast reached all 500 devices"), "{lines:?}");
         let changes = entries() - before;
         assert!(expected.contains(&changes), "{changes} changes");
-        crowd
+        fleet
     });
-    for crowd in crowds {
-        assert_eq!(crowd.end("TERM"), (Some(0), String::new()));
+    for fleet in fleets {
+        assert_eq!(fleet.end("TERM"), (Some(0), String::new()));
     }
     cluster.finish();
 }

@@ -86,7 +86,7 @@ def stay(end):
         time.sleep(0.01)
 
 
-def crowd(count=80):
+def fleet(count=80):
     """Opens connections to the bystander's node. Both attackers together nearly reach its connection limit."""
     return [Connection(PORTS[0]) for _ in range(count)]
 
@@ -190,7 +190,7 @@ def many_consumers_on_one_connection_read_nothing(end, me):
 @with_messages(2000, 250_000)
 @expects("deliver")
 def many_connections_consume_and_read_nothing(end, me):
-    connections = crowd()
+    connections = fleet()
     for connection in connections:
         connection.send(amqp.consume(1, BACKLOG))
     stay(end)
@@ -218,7 +218,7 @@ def with_requesters(me, count):
 
     Each attacker's replier is on a different node, so replies load both links to the bystander's node.
     """
-    replier, requesters, names = Connection(PORTS[1 + me]), crowd(count), []
+    replier, requesters, names = Connection(PORTS[1 + me]), fleet(count), []
     replier.queue(f"hostile.{me}")
     replier.consume(f"hostile.{me}", 0, no_ack=True)
     for requester in requesters:
@@ -401,14 +401,14 @@ def sockets_stay_open_after_close_ok(end, me):
 @expects("open-ok")
 def every_routing_key_is_new(end, me):
     messages = b"".join(publish(1, f"{number:0250}", b"") for number in range(16_000))
-    for connection, _ in zip(itertools.cycle(crowd()), until(end)):
+    for connection, _ in zip(itertools.cycle(fleet()), until(end)):
         connection.send(messages)
 
 
 @case
 @expects("declare-ok")
 def many_connections_publish_large_messages(end, me):
-    connections, message = crowd(), publish(1, f"hostile.{me}", bytes(1 << 20))
+    connections, message = fleet(), publish(1, f"hostile.{me}", bytes(1 << 20))
     connections[0].queue(f"hostile.{me}", arguments={"x-max-length": 100})
     for connection, _ in zip(itertools.cycle(connections), until(end)):
         connection.send(message)
@@ -603,7 +603,7 @@ def declare_headers_exchanges():
 @with_setup(declare_headers_exchanges)
 @expects("delete-ok")
 def routes_change_among_thousands_of_headers_exchanges(end, me):
-    connection, publishers = Connection(port()), crowd(10)
+    connection, publishers = Connection(port()), fleet(10)
 
     def cycle():
         name = f"hostile.{me}"
@@ -730,7 +730,7 @@ def a_million_messages_expire_at_once(end, me):
 
 @case
 @expects("declare-ok", "flooded")
-def dead_letters_go_in_circles(end, me):
+def dead_letters_go_in_cycles(end, me):
     connection = Connection(port())
     arguments = {"x-dead-letter-exchange": "", "x-message-ttl": 1}
     for own, other in (("a", "b"), ("b", "a")):

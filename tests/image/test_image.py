@@ -319,10 +319,10 @@ def test_no_secret_is_shown():
 
 
 def test_only_the_build_for_tests_obeys_their_switches():
-    """Any program but that of `cargo build --release` counts as one to ship."""
+    """Any program but that of a plain `cargo build` counts as one to ship."""
     compose({"hare": {"environment": {"WARREN_TEST_PANICS_ON": "a job"}}})
     await_start("hare")
-    if PROGRAM.parent.name == "release":
+    if PROGRAM.parent.name == "debug":
         with pytest.raises(pika.exceptions.AMQPError):
             publish()
         metrics = "http://%s:15692/metrics" % address("hare")
@@ -380,7 +380,7 @@ def test_three_nodes_lose_nothing_when_containers_are_killed_replaced_and_stoppe
     ]
     nodes = [word for port in (5672, 5673, 5674) for word in ("--uri", "amqp://guest:guest@127.0.0.1:%d" % port)]
     load = "--check --rate 1000 --seconds 0.1 --queue-type quorum --publishers 3 --consumers 3".split()
-    # A run ends with the first fault that is mended after its time is up, so each fault has a run of its own.
+    # A run ends with the first fault that is repaired after its time is up, so each fault has a run of its own.
     for fault in faults:
         report = run(PROGRAM, "perf", *load, *nodes, "--fault", *fault)
         print(report)

@@ -17,7 +17,7 @@ const CARGO: &str = r#"
 echo '   Compiling librocksdb-sys v0.1' >&2
 [ -z "$AWAITS_PROGRESS" ] || until [ -e "$HOME/looked" ]; do sleep 0.05; done
 "#;
-const SUCCEEDS: &str = r#"mkdir -p "$CARGO_TARGET_DIR/release" && ln -s "$PROGRAM" "$CARGO_TARGET_DIR/release/warren""#;
+const SUCCEEDS: &str = r#"mkdir -p "$CARGO_TARGET_DIR/debug" && ln -s "$PROGRAM" "$CARGO_TARGET_DIR/debug/warren""#;
 /// The programs that the scripts install if they are missing.
 const TOOLS: [&str; 6] = ["clang", "protoc", "make", "g++", "pkg-config", "ccache"];
 

@@ -10,7 +10,7 @@
 //! 6. After the faults, every device connects and gets new messages, and the queues of expired sessions are deleted.
 //! 7. A backup has the sessions and the retained messages.
 //!
-//! A forced recovery of the cluster voids all that. When the operator has mended it, new devices replace the old ones.
+//! A forced recovery of the cluster voids all that. When the operator has repaired it, new devices replace the old ones.
 
 use std::collections::BTreeMap;
 

@@ -2,8 +2,8 @@
 //! seed. Checks safety under faults; then the faults heal, and all messages must be consumed.
 //!
 //! ```sh
-//! SIMULATION_SEEDS=5000 cargo test --release --workspace --test simulation -- seeds --nocapture   # 5,000 seeds
-//! SIMULATION_SEED=17 cargo test --release --workspace --test simulation -- one_seed --nocapture   # one, verbose
+//! SIMULATION_SEEDS=5000 cargo test --workspace --test simulation -- seeds --nocapture   # 5,000 seeds
+//! SIMULATION_SEED=17 cargo test --workspace --test simulation -- one_seed --nocapture   # one, verbose
 //! SIMULATION_SCENARIOS=1 SIMULATION_SEEDS=500 ...     # every seed runs a scenario
 //! SIMULATION_BACKUPS=1 SIMULATION_SEEDS=500 ...       # all seeds with random faults make backups
 //! SIMULATION_BRIDGES=1 SIMULATION_SEEDS=500 ...       # every seed runs a bridge
@@ -50,7 +50,6 @@ use std::time::{Duration, Instant};
 
 use checker::Violation;
 use mutation::Mutation;
-
 use summary::Summary;
 use world::{Scenario, World};
 
@@ -81,7 +80,7 @@ fn simulate(seed: u64, mutation: Option<Mutation>, verbose: bool) -> Result<Summ
 }
 
 fn replay(seed: u64) -> String {
-    format!("SIMULATION_SEED={seed} cargo test --release --workspace --test simulation -- one_seed --nocapture")
+    format!("SIMULATION_SEED={seed} cargo test --workspace --test simulation -- one_seed --nocapture")
 }
 
 /// Runs seeds from `first` on, on every processor, until `count` are done or the time is over.

@@ -75,11 +75,11 @@ pub(crate) enum Mutation {
     AcksUnconfirmed,
     /// A bridge does not pass on that a message is redelivered.
     HidesRepeats,
-    /// A bridge's consumer does not fence that of its earlier owner.
-    KeepsOldOwner,
-    /// A node takes a bridge although its owner can be reached.
+    /// A bridge's consumer does not fence that of its earlier holder.
+    KeepsOldHolder,
+    /// A node takes a bridge although its holder can be reached.
     SkipsHandover,
-    /// A shovel's new owner counts anew.
+    /// A shovel's new holder counts anew.
     ForgetsCheckpoint,
     /// A bridge sends a refused message to all its queues again.
     RetriesAllQueues,
@@ -103,9 +103,9 @@ pub(crate) enum Mutation {
     FillsHoles,
     /// The entries of messages that are gone stay on the disk.
     KeepsLog,
-    /// A backup closes each cut as soon as it is open.
+    /// A backup closes each snapshot as soon as it is open.
     ClosesEarly,
-    /// A new leader goes on reading a cut one message too far.
+    /// A new leader goes on reading a backup snapshot one message too far.
     ResumesTooFar,
     /// A backup does not renew its leases while its output is full.
     NeverRenews,
@@ -117,8 +117,8 @@ pub(crate) enum Mutation {
     TrustsDamagedBody,
     /// The receiver of a snapshot takes every shared body for stored.
     AsksForNoBody,
-    /// Sessions on other nodes than the leader's do not claim early deliveries.
-    NeverClaims,
+    /// Sessions on other nodes than the leader's send no receipts for early deliveries.
+    SendsNoReceipts,
     /// Sessions on other nodes than the leader's accept early deliveries from a leader that they have fenced off.
     IgnoresFence,
     /// Leased messages that a lost session may have got are not marked as redelivered.
@@ -213,7 +213,7 @@ pub(crate) const ALL: [Mutation; 81] = [
     Mutation::HidesLongerLog,
     Mutation::AcksUnconfirmed,
     Mutation::HidesRepeats,
-    Mutation::KeepsOldOwner,
+    Mutation::KeepsOldHolder,
     Mutation::SkipsHandover,
     Mutation::ForgetsCheckpoint,
     Mutation::RetriesAllQueues,
@@ -234,7 +234,7 @@ pub(crate) const ALL: [Mutation; 81] = [
     Mutation::FreesBodyEarly,
     Mutation::TrustsDamagedBody,
     Mutation::AsksForNoBody,
-    Mutation::NeverClaims,
+    Mutation::SendsNoReceipts,
     Mutation::IgnoresFence,
     Mutation::ForgetsLeased,
     Mutation::HidesResend,
@@ -281,7 +281,7 @@ impl Mutation {
             Self::FoundsAnew => 293,
             Self::ForgetsCluster => 10,
             Self::HidesLongerLog => 132,
-            Self::KeepsOldOwner => 17,
+            Self::KeepsOldHolder => 17,
             Self::SkipsHandover => 6,
             Self::ForgetsCheckpoint => 8,
             Self::RetriesAllQueues => 18,
@@ -298,7 +298,7 @@ impl Mutation {
             Self::KeepsOldCopy => 27,
             Self::TrustsDamagedBody => 33,
             Self::IgnoresFence => 832,
-            Self::NeverClaims => 19,
+            Self::SendsNoReceipts => 19,
             Self::ClosesEarly => 26,
             Self::JoinsEarly => 22,
             Self::FailsOpen | Self::NeverRevokes | Self::ExtendsTokens | Self::LosesAnswers => {
@@ -379,7 +379,7 @@ impl Mutation {
             self,
             Self::AcksUnconfirmed
                 | Self::HidesRepeats
-                | Self::KeepsOldOwner
+                | Self::KeepsOldHolder
                 | Self::SkipsHandover
                 | Self::ForgetsCheckpoint
                 | Self::RetriesAllQueues
@@ -389,14 +389,14 @@ impl Mutation {
 
     /// Whether this mutation only affects early deliveries. Other mutations run without the workers that get many.
     pub(crate) fn needs_workers(self) -> bool {
-        matches!(self, Self::NeverClaims | Self::IgnoresFence | Self::ForgetsLeased | Self::HidesResend)
+        matches!(self, Self::SendsNoReceipts | Self::IgnoresFence | Self::ForgetsLeased | Self::HidesResend)
     }
 
     /// Applies this mutation to a queue's events for a session.
     pub(crate) fn spoil_events(self, events: &mut Events) {
         for delivery in &mut events.deliveries {
             match self {
-                Self::NeverClaims => delivery.is_early = false,
+                Self::SendsNoReceipts => delivery.is_early = false,
                 Self::IgnoresFence if delivery.is_early => events.recovery_epoch = u64::MAX,
                 // In these runs no client requeues, so a message without a failed delivery was marked by a handover.
                 Self::ForgetsLeased if delivery.failed == 0 => delivery.redelivered = false,

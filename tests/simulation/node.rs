@@ -40,8 +40,9 @@ use warren_replicas::replicas::owner::{Owner, Start};
 use warren_session::internal::State;
 use warren_session::logins::Logins;
 use warren_session::session::counts::LimitUsage;
-use warren_session::session::leaders::Leaders;
-use warren_session::session::{self, Completion, Drive as _, Effect, Endpoints, Limits, Neighbours, Phase, Protocol};
+use warren_session::session::{
+    self, Completion, Drive as _, Effect, Endpoints, Leaders, Limits, Neighbours, Phase, Protocol,
+};
 
 use super::boxes::{Boxes, Letter, Target};
 use super::disk::{Disk, Store};

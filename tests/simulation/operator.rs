@@ -38,7 +38,7 @@ pub(crate) enum Task {
     /// Forget this stopped node.
     Forget(NodeId),
     /// Delete queues with no surviving replica, and add replicas to force-recovered ones.
-    Mend,
+    Repair,
     /// The queue has lost its quorum; force-shrink it to the replica on this node.
     Shrink(GroupId, NodeId),
 }
@@ -64,7 +64,7 @@ impl World {
                 self.choose_task();
             }
             Task::Forget(node) => self.forget(node),
-            Task::Mend => self.mend(),
+            Task::Repair => self.repair(),
             Task::Shrink(group, node) => self.shrink(group, node),
         }
     }
@@ -258,12 +258,12 @@ impl World {
             self.after(pause, Event::Start(id));
         }
         self.members = left;
-        self.task = Task::Mend;
+        self.task = Task::Repair;
         true
     }
 
     /// Repairs the queues after a forced recovery.
-    fn mend(&mut self) {
+    fn repair(&mut self) {
         let Some(asked) = self.some_ready_node() else { return };
         let catalog = self.catalog_of(asked);
         let lost: Vec<GroupId> = catalog
@@ -403,7 +403,7 @@ impl World {
         let Some((_, catalog)) = processes.map(NodeProcess::applied).max_by_key(|(applied, _)| *applied) else {
             return;
         };
-        let is_mended = |at: &usize| {
+        let is_repaired = |at: &usize| {
             let Some(queue) = catalog.queue("/", &format!("queue-{at}")) else {
                 return false;
             };
@@ -421,16 +421,16 @@ impl World {
             let is_done = self.asked.get(at).is_none_or(|known_epoch| queue.recovery_epoch() > *known_epoch);
             is_done && is_whole && self.members.iter().all(obeys)
         };
-        let mended: Vec<usize> = self.checker.pardoned().filter(is_mended).collect();
-        if !mended.is_empty() {
-            self.say(|| format!("queues {mended:?} are whole again"));
-            self.checker.end_pardons(&mended);
+        let repaired: Vec<usize> = self.checker.pardoned().filter(is_repaired).collect();
+        if !repaired.is_empty() {
+            self.say(|| format!("queues {repaired:?} are whole again"));
+            self.checker.end_pardons(&repaired);
         }
     }
 
     fn end_shrink(&mut self) {
         // Grow the queue again, including onto the nodes whose replicas were abandoned.
-        self.task = Task::Mend;
+        self.task = Task::Repair;
         self.looks = 0;
     }
 

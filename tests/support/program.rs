@@ -19,12 +19,12 @@ pub fn warren() -> &'static Path {
 }
 
 /// Builds the program and returns its directory. `cargo test` does not do that for the tests of another package, which
-/// would then find no program, or an old one.
+/// would then find no program, or an old one. It has the profile `dev` in any case, because a release has no switches for tests.
 fn build() -> Result<PathBuf, String> {
     let test = env::current_exe().map_err(|error| error.to_string())?;
     let target = test.ancestors().nth(3).ok_or("a test is in TARGET/PROFILE/deps")?;
     let mut cargo = Command::new(env!("CARGO"));
-    cargo.args(["build", "--release", "--workspace", "--bins", "--target-dir"]);
+    cargo.args(["build", "--workspace", "--bins", "--target-dir"]);
     // Build scripts watch the variables that cargo sets for a test, and would run again.
     for (name, _) in env::vars_os() {
         let text = name.to_string_lossy();
@@ -33,7 +33,7 @@ fn build() -> Result<PathBuf, String> {
         }
     }
     match cargo.arg(target).current_dir(TOP).status() {
-        Ok(status) if status.success() => Ok(target.join("release")),
+        Ok(status) if status.success() => Ok(target.join("debug")),
         failure => Err(format!("cargo could not build the program: {failure:?}")),
     }
 }

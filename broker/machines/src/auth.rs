@@ -11,12 +11,12 @@ use bytes::Bytes;
 use md5::Md5;
 use sha2::{Digest, Sha256, Sha512};
 use subtle::ConstantTimeEq as _;
-
-pub use self::caller::{Caller, Setter, UserKey};
-pub use self::principal::{
-    Access, BackendKind, BackendPair, Claim, Denial, Password, Principal, Question, Remote, Rights,
-};
 use warren_model::types::{Table, Value};
+
+pub use self::caller::{Caller, Owner, UserKey};
+pub use self::principal::{
+    Access, BackendKind, BackendPair, Credentials, Denial, Password, Principal, Question, Remote, Rights,
+};
 
 mod caller;
 mod principal;
@@ -257,14 +257,14 @@ pub struct CertName {
 
 /// A user name and a password.
 #[derive(Clone, PartialEq, Eq)]
-pub struct Credentials {
+pub struct PlainCredentials {
     pub user: String,
     pub password: Bytes,
 }
 
-impl std::fmt::Debug for Credentials {
+impl std::fmt::Debug for PlainCredentials {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Credentials").field("user", &self.user).finish_non_exhaustive()
+        f.debug_struct("PlainCredentials").field("user", &self.user).finish_non_exhaustive()
     }
 }
 
@@ -279,7 +279,7 @@ pub fn is_token(text: &[u8]) -> bool {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Identity {
     /// A protocol without SASL passes [`Mechanism::Plain`].
-    Password(Mechanism, Credentials),
+    Password(Mechanism, PlainCredentials),
     Certificate,
     Anonymous,
 }
@@ -290,8 +290,8 @@ impl Identity {
         let mechanism = Mechanism::ALL.into_iter().find(|mechanism| mechanism.name() == name);
         let mechanism = mechanism.ok_or_else(|| format!("unsupported authentication mechanism '{name}'"))?;
         let credentials = match mechanism {
-            Mechanism::Plain => Credentials::plain(response),
-            Mechanism::Amqplain => Credentials::amqplain(response),
+            Mechanism::Plain => PlainCredentials::plain(response),
+            Mechanism::Amqplain => PlainCredentials::amqplain(response),
             Mechanism::External => return Ok(Self::Certificate),
             Mechanism::Anonymous => return Ok(Self::Anonymous),
         };
@@ -299,7 +299,7 @@ impl Identity {
     }
 }
 
-impl Credentials {
+impl PlainCredentials {
     /// Parses a PLAIN response: NUL, user, NUL, password. The leading authorization identity must be empty.
     fn plain(response: &Bytes) -> Option<Self> {
         let mut parts = response.splitn(3, |byte| *byte == 0);

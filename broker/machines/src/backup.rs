@@ -1,12 +1,13 @@
-//! Decides the steps of a backup. It runs in the tool, and the cuts are replicated, so it depends on no single node.
+//! Decides the steps of a backup. It runs in the tool, and each queue's backup snapshot is replicated, so it depends on no
+//! single node.
 //!
 //! ```text
-//!   list the queues ──▶ open their cuts ──▶ close all cuts ──▶ header ──▶ read each cut in parts, release it
-//!          ▲────── until none is new ──┘
+//!   list the queues ──▶ open their snapshots ──▶ close all ──▶ header ──▶ read each in parts, release it
+//!          ▲─────── until none is new ──┘
 //! ```
 //!
-//! No cut is closed before all are open. So there is a moment at which every cut takes in what arrives, and a message
-//! that moves from one queue to another is in one cut or in both.
+//! No snapshot is closed before all are open. So there is a moment at which every snapshot takes in what arrives, and a
+//! message that moves from one queue to another is in one snapshot or in both.
 //!
 //! Every step may be lost, repeated or late. Leaders answer with committed state, so a deposed one is only outdated.
 
@@ -14,19 +15,19 @@ use std::collections::{BTreeMap, VecDeque};
 
 use serde::{Deserialize, Serialize};
 
-/// A leader releases a cut this long after the last step that it has seen, because the tool must have ended.
+/// A leader releases a snapshot this long after the last step that it has seen, because the tool must have ended.
 pub const IDLE_TIMEOUT_MS: u64 = 30_000;
-/// How often the tool renews the cuts. It has time to try several nodes.
+/// How often the tool renews the snapshots. It has time to try several nodes.
 pub const RENEW_MS: u64 = IDLE_TIMEOUT_MS / 10;
-/// A backup or a restore fails after this time without progress. By then abandoned cuts have made room.
+/// A backup or a restore fails after this time without progress. By then abandoned snapshots have made room.
 pub const PATIENCE_MS: u64 = IDLE_TIMEOUT_MS + 3 * RENEW_MS;
-/// The most cuts of one queue. Each adds to its snapshots, but a backup should not wait for an abandoned one.
-pub const CUTS_MAX: usize = 4;
+/// The most snapshots of one queue. Each adds to the queue's Raft snapshots, but a backup should not wait for an abandoned one.
+pub const BACKUPS_MAX: usize = 4;
 /// Clients that keep declaring queues must not hold a backup up. To escape it, a message would have to pass through a new
 /// queue after each of these listings.
 const LISTINGS_MAX: u32 = 4;
 
-/// What a backup asks of a queue's leader. Every step renews the cut.
+/// What a backup asks of a queue's leader. Every step renews the snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Step {
     Open,
@@ -40,7 +41,7 @@ pub enum Step {
     Release,
 }
 
-/// A place in a cut. It means the same on every replica.
+/// A place in a snapshot. It means the same on every replica.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Position {
     /// How many messages precede it.
@@ -50,10 +51,10 @@ pub struct Position {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct CutState {
-    /// The index of the entry that has opened the cut. A late step can open another one after this one has expired.
+pub struct BackupState {
+    /// The index of the entry that has opened the snapshot. A late step can open another one after this one has expired.
     pub opened: u64,
-    /// `None` while the cut is open.
+    /// `None` while the snapshot is open.
     pub messages: Option<u64>,
 }
 
@@ -74,7 +75,7 @@ pub struct StepResult {
     pub node: u64,
     /// The index of the last entry that it has applied.
     pub applied: u64,
-    pub cut: Option<CutState>,
+    pub snapshot: Option<BackupState>,
     /// Whether the requested part comes with the answer, and where the next one begins, if there is one.
     pub has_part: bool,
     pub next: Option<Position>,
@@ -121,7 +122,7 @@ pub enum Outcome {
 pub enum Error {
     /// Another attempt can succeed at once.
     #[error("has given up its part of the backup: it has lost messages, or has not heard of the backup for {} s", IDLE_TIMEOUT_MS / 1_000)]
-    CutLost(u64),
+    SnapshotLost(u64),
     #[error("has had no working leader for {} s, too many other backups are copying it, or it was deleted and cannot hand on its dead letters (see list_ended_queues)", PATIENCE_MS / 1_000)]
     Stalled(u64),
 }
@@ -138,7 +139,7 @@ pub struct Backup {
     /// The groups in the order of the file, and the position in the first.
     order: VecDeque<u64>,
     position: Position,
-    /// It is sent once. If it is lost, the cuts expire.
+    /// It is sent once. If it is lost, the snapshots expire.
     release: Option<Ask>,
     /// Since when replies have brought nothing, and since when through the present node.
     waiting_since_ms: Option<(u64, u64)>,
@@ -157,8 +158,8 @@ enum Phase {
 #[derive(Debug, Default)]
 struct Queue {
     leader: Option<u64>,
-    cut: Option<CutState>,
-    /// A replica that has applied this index knows of `cut`.
+    snapshot: Option<BackupState>,
+    /// A replica that has applied this index knows of `snapshot`.
     applied: u64,
 }
 
@@ -173,7 +174,7 @@ impl Backup {
             return Action::Ask(release);
         }
         if self.phase == Phase::Opening {
-            let open = self.ask(Step::Open, |queue| queue.cut.is_none());
+            let open = self.ask(Step::Open, |queue| queue.snapshot.is_none());
             if !open.groups.is_empty() {
                 return Action::Ask(open);
             }
@@ -187,7 +188,10 @@ impl Backup {
     }
 
     fn close(&mut self) -> Action {
-        assert!(self.queues.values().all(|queue| queue.cut.is_some()), "no cut is closed before all are open");
+        assert!(
+            self.queues.values().all(|queue| queue.snapshot.is_some()),
+            "no snapshot is closed before all are open"
+        );
         let close = self.ask(Step::Close, |queue| queue.messages().is_none());
         if !close.groups.is_empty() {
             return Action::Ask(close);
@@ -213,7 +217,7 @@ impl Backup {
         Action::End
     }
 
-    /// A step for all queues that may have a cut: a renewal every [`RENEW_MS`], or the release after a failure. The reply
+    /// A step for all queues that may have a snapshot: a renewal every [`RENEW_MS`], or the release after a failure. The reply
     /// is not needed.
     pub fn ask_all(&self, step: Step) -> Ask {
         self.ask(step, |_| true)
@@ -226,7 +230,7 @@ impl Backup {
 
     /// Takes the groups of the queues to copy, in the order of the file.
     pub fn listed(&mut self, groups: Vec<u64>) {
-        assert_eq!(self.phase, Phase::Listing, "no queue joins a backup after a cut is closed");
+        assert_eq!(self.phase, Phase::Listing, "no queue joins a backup after a snapshot is closed");
         let mut known = std::mem::take(&mut self.queues);
         self.phase = if groups.iter().all(|group| known.contains_key(group)) { Phase::Closing } else { Phase::Opening };
         self.queues = groups.iter().map(|group| (*group, known.remove(group).unwrap_or_default())).collect();
@@ -265,13 +269,17 @@ impl Backup {
         let group = answer.group;
         let queue = self.queues.get_mut(&group).filter(|queue| answer.applied >= queue.applied);
         let Some(queue) = queue else { return Ok(None) };
-        let follows = |known| answer.cut.is_some_and(|cut| cut == known || CutState { messages: None, ..cut } == known);
-        if !queue.cut.is_none_or(follows) {
-            return Err(Error::CutLost(group));
+        let follows = |known| {
+            answer
+                .snapshot
+                .is_some_and(|snapshot| snapshot == known || BackupState { messages: None, ..snapshot } == known)
+        };
+        if !queue.snapshot.is_none_or(follows) {
+            return Err(Error::SnapshotLost(group));
         }
         queue.leader = Some(answer.node);
-        if queue.cut != answer.cut {
-            (queue.cut, queue.applied) = (answer.cut, answer.applied);
+        if queue.snapshot != answer.snapshot {
+            (queue.snapshot, queue.applied) = (answer.snapshot, answer.applied);
             return Ok(Some(Outcome::Progress));
         }
         if !answer.has_part {
@@ -291,6 +299,6 @@ impl Backup {
 
 impl Queue {
     fn messages(&self) -> Option<u64> {
-        self.cut?.messages
+        self.snapshot?.messages
     }
 }

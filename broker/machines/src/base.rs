@@ -47,7 +47,7 @@ use warren_proto::queue::reply::Kind as ReplyKind;
 use warren_proto::record::{Command, NumberRange, SessionId, Stored};
 use warren_proto::{queue, version};
 
-use self::backup::Cut;
+use self::backup::BackupSnapshot;
 pub use self::bounds::Bounds;
 pub use self::browse::{BrowseFrom, BrowsedMessage, BrowsedPart, Listed, MessageState};
 use self::consumers::{ActiveConsumers, Consumers};
@@ -284,10 +284,10 @@ pub struct Base {
     /// `totals` at the time when this replica started.
     pub initial_totals: Totals,
     pub local_totals: LocalTotals,
-    /// The cuts of the backups in progress, by their ids.
-    pub(crate) cuts: BTreeMap<u64, Cut>,
-    /// The changes of cuts that wait for the end of the entry that is being applied.
-    pub(crate) cut_changes: Vec<queue::ChangeCut>,
+    /// The snapshots of the backups in progress, by their ids.
+    pub(crate) backups: BTreeMap<u64, BackupSnapshot>,
+    /// The changes of backup snapshots that wait for the end of the entry that is being applied.
+    pub(crate) backup_changes: Vec<queue::ChangeBackup>,
 }
 
 impl Base {
@@ -313,8 +313,8 @@ impl Base {
             totals: Totals::default(),
             initial_totals: Totals::default(),
             local_totals: LocalTotals::default(),
-            cuts: BTreeMap::new(),
-            cut_changes: Vec::new(),
+            backups: BTreeMap::new(),
+            backup_changes: Vec::new(),
         }
     }
 
@@ -385,7 +385,7 @@ impl Base {
             Command::Purge => self.reply(slot, seq, ReplyKind::Purged(queue::Purged { count: 0 }), out),
             Command::Receipts(_) => self.reply(slot, seq, ReplyKind::Unreleased(Box::default()), out),
             Command::Room(_) => self.reply(slot, seq, ReplyKind::Room(queue::Room { is_full: false }), out),
-            Command::Settle { .. } | Command::Modify(_) | Command::Claims(_) | Command::Fenced(_) => {}
+            Command::Settle { .. } | Command::Modify(_) | Command::EarlyReceipts(_) | Command::Fenced(_) => {}
             _ => return false,
         }
         true

@@ -12,7 +12,7 @@
 //!
 //! This file has the sending side; `client/events.rs` handles what the queue sends back.
 //!
-//! A leader sends some deliveries before they are committed. The session claims them: see `client/claims.rs`.
+//! A leader sends some deliveries before they are committed. The session sends receipts for them: see `client/early_receipts.rs`.
 //!
 //! Consumers of a stream do not use the queue's log. `client/stream.rs` keeps their position and credit, and sends both
 //! to the leader beside the batches.
@@ -256,7 +256,7 @@ pub struct QueueClient {
     /// Whether refusals were received that the client has not acknowledged to the queue yet.
     refusals_received: bool,
     /// The early deliveries that were accepted since the last command.
-    claims: Vec<queue::Claim>,
+    receipts: Vec<queue::EarlyReceipt>,
     /// The recovery epoch and term of the latest leader that has told the session of a handover.
     fence: (u64, u64),
     /// The recovery epoch and term of the handover that the session has last answered.
@@ -620,7 +620,7 @@ impl QueueClient {
 
     /// Adds a command to the current batch and returns its sequence number.
     fn push_command(&mut self, now_ms: u64, size_hint: usize, push: impl FnOnce(&mut BatchWriter)) -> u64 {
-        self.write_claims(now_ms);
+        self.write_receipts(now_ms);
         if let Some(batch) = &self.current_batch
             && (batch.len() + size_hint > BATCH_BYTES_MAX || batch.count() >= BATCH_COMMANDS_MAX)
             && !batch.is_empty()
@@ -670,8 +670,8 @@ impl QueueClient {
     }
 }
 
-mod claims;
 mod credit;
+mod early_receipts;
 mod events;
 mod reads;
 mod resync;

@@ -27,6 +27,7 @@ use warren_proto::{GroupId, NodeId};
 
 pub use self::apply::IDS_MAX;
 pub use self::arguments::{Arguments, Kind, validate, validate_exchange};
+pub use self::bridge_leases::{BridgeLease, Checkpoint, LeaseStep, StreamStart};
 pub use self::change::{
     AddUser, Bind, Bootstrap, Change, DeclareExchange, DeclareQueue, DeleteExchange, DescribeVhost, Parameter, Request,
     SetPermissions, SetTopicPermission, VhostDefaults,
@@ -35,7 +36,6 @@ pub use self::checks::{
     check_exchange_declare, check_exchange_name, check_new_queue, check_queue_declare, check_queue_name,
     check_server_named, fill_in_type,
 };
-pub use self::claims::{Checkpoint, Claim, ClaimStep, StreamStart};
 pub use self::codec::table as serde_table;
 pub use self::edit::predeclared;
 pub use self::filters::ChangeFilters;
@@ -57,9 +57,9 @@ pub use self::view::{Catalog, Unroutable, View};
 mod apply;
 pub mod arguments;
 mod bounds;
+mod bridge_leases;
 mod change;
 mod checks;
-mod claims;
 mod codec;
 mod edit;
 mod filters;

@@ -47,7 +47,7 @@ use self::handover::Handover;
 pub use self::preview::{Early, Preview};
 use self::ready::{Message, Ready};
 use self::receipts::Receipts;
-use crate::base::backup::CutReader;
+use crate::base::backup::BackupReader;
 use crate::base::block_map::BlockMap;
 use crate::base::snapshot::{Error, Positions, Reader, Writer, ensure};
 use crate::base::{
@@ -280,7 +280,7 @@ impl Rules for QueueMachine {
         match command {
             Command::Settle { outcome, ranges } => self.settle(slot, outcome, &ranges),
             Command::Modify(modify) => self.modify(slot, &modify),
-            Command::Claims(claims) => self.claim(slot, &claims.claims),
+            Command::EarlyReceipts(receipts) => self.accept_receipts(slot, &receipts.receipts),
             Command::Fenced(fenced) => self.fenced(slot, fenced.term),
             Command::Get(get) if get.peek_position > 0 => {
                 self.expire_all();
@@ -302,7 +302,7 @@ impl Rules for QueueMachine {
 
     fn repeat_reply(&self, slot: u32, seq: u64, command: &Command<'_>, out: &mut Vec<Effect>) -> bool {
         match command {
-            Command::Settle { .. } | Command::Modify(_) | Command::Claims(_) | Command::Fenced(_) => {}
+            Command::Settle { .. } | Command::Modify(_) | Command::EarlyReceipts(_) | Command::Fenced(_) => {}
             Command::Get(get) if get.peek_position > 0 => self.peek(slot, seq, get.peek_position, out),
             Command::Get(_) => {
                 let mut messages = self.unacked.iter().filter(|(_, unacked)| {
@@ -389,7 +389,7 @@ impl Rules for QueueMachine {
     }
 
     fn admit(&mut self, slot: u32, attach: &mut queue::Attach) {
-        if attach.owner.is_some_and(|owner| owner.bridge == queue::BridgeOwner::CLIENT) {
+        if attach.holder.is_some_and(|holder| holder.bridge == queue::LeaseHolder::CLIENT) {
             self.receipts.get_or_insert_default();
         }
         if !attach.is_mover {
@@ -556,12 +556,12 @@ impl Rules for QueueMachine {
         ensure(handover.leased.keys().all(|seq| self.ready.was_delivered(*seq)), "handover")
     }
 
-    fn open_cut(&self, base: Base) -> AnyMachine {
+    fn open_backup(&self, base: Base) -> AnyMachine {
         Box::new(self.copy_messages(base))
     }
 
-    fn read_cut(&self) -> Box<dyn CutReader> {
-        self.base.cut_reader(self.saved_messages())
+    fn read_backup(&self) -> Box<dyn BackupReader> {
+        self.base.backup_reader(self.saved_messages())
     }
 }
 

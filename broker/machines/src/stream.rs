@@ -18,7 +18,7 @@ use warren_proto::record::{Command, Exit, MessageTimes};
 
 pub use self::index::Stream;
 use crate::backup::Position;
-use crate::base::backup::{CutReader, OpenPart, ReadEntry, span};
+use crate::base::backup::{BackupReader, OpenPart, ReadEntry, span};
 use crate::base::snapshot::{Error, Positions, Reader, Writer, ensure};
 use crate::base::{AnyMachine, Arrival, Base, Effect, Leaving, Rules, Stats, joined};
 
@@ -150,23 +150,23 @@ impl Rules for StreamMachine {
         ensure(self.stream.is_valid() && !self.base.has_dead_letters(), "stream")
     }
 
-    fn open_cut(&self, base: Base) -> AnyMachine {
+    fn open_backup(&self, base: Base) -> AnyMachine {
         Box::new(Self::on(base))
     }
 
-    /// Messages leave a stream only by retention, so its present messages are the cut.
-    fn close_cut(&self, cut: &mut AnyMachine) {
-        cut.expect_mut::<Self>().stream = self.stream.clone();
+    /// Messages leave a stream only by retention, so its present messages are the backup snapshot.
+    fn close_backup(&self, snapshot: &mut AnyMachine) {
+        snapshot.expect_mut::<Self>().stream = self.stream.clone();
     }
 
-    fn read_cut(&self) -> Box<dyn CutReader> {
+    fn read_backup(&self) -> Box<dyn BackupReader> {
         let (stream, offset) = (self.stream.clone(), self.stream.first());
         let index = stream.entry_before(offset).map(|(index, _)| index);
         Box::new(StreamReader { stream, index, offset, part: OpenPart::default() })
     }
 }
 
-/// Reads a stream's cut, an entry at a time.
+/// Reads a stream's backup snapshot, an entry at a time.
 struct StreamReader {
     stream: Stream,
     /// The next log entry to copy, and the offset of its first message.
@@ -175,7 +175,7 @@ struct StreamReader {
     part: OpenPart,
 }
 
-impl CutReader for StreamReader {
+impl BackupReader for StreamReader {
     fn seek(&mut self, to: Position) -> bool {
         if to.messages > self.part.position.messages {
             (self.index, self.offset, self.part) =

@@ -12,6 +12,12 @@ use std::sync::{Arc, OnceLock};
 
 use pcre2::bytes::Regex;
 
+const _: () = assert!(
+    option_env!("PCRE2_SYS_STATIC").is_some(),
+    "cargo has not read .cargo/config.toml, so nodes could match patterns differently and would lack hardware checksums. \
+     Clone the repository, and run this in it: cargo install --locked --path broker"
+);
+
 /// PCRE does not say how many backtracking steps a match took, only whether they exceeded a limit. So
 /// [`Pattern::try_match`] tries these limits in turn. The last, some milliseconds, is the limit of every match.
 const STEP_LIMITS: [u32; 11] = [4, 16, 32, 64, 128, 256, 1 << 10, 4 << 10, 16 << 10, 64 << 10, 256 << 10];

@@ -93,7 +93,7 @@ pub(super) async fn replace_if_marked(
         let reason = reason.unwrap_or_else(|_| "an operator has asked for it".to_owned());
         let refuse = |why: &str| {
             remove(&new_log)?;
-            // The next start may try the store again: it finds the damage anew, unless the operator has mended it.
+            // The next start may try the store again: it finds the damage anew, unless the operator has repaired it.
             remove(&damage)?;
             let reason = format!("{reason}; {why} create the file {} to go on with what can be read", order.display());
             Err(log::Error::Damaged { path: log.clone(), reason }.into())

@@ -78,10 +78,10 @@ pub(super) struct Repair {
     /// Ticks since the last progress.
     ticks: u64,
     has_asked: bool,
-    claim: Claim,
+    reservation: Reservation,
 }
 
-/// What a node's repairs know about shared bodies. One read verifies, and one answer mends, all groups that hold a body.
+/// What a node's repairs know about shared bodies. One read verifies, and one answer repairs, all groups that hold a body.
 #[derive(Debug, Default)]
 pub struct RepairedBodies {
     asked: Mutex<BTreeSet<BodyKey>>,
@@ -90,9 +90,9 @@ pub struct RepairedBodies {
 
 /// Those of the asked bodies that one repair waits for.
 #[derive(Debug, Default)]
-struct Claim(Arc<RepairedBodies>, Vec<BodyKey>);
+struct Reservation(Arc<RepairedBodies>, Vec<BodyKey>);
 
-impl Claim {
+impl Reservation {
     /// Takes those of `bodies` that no other repair has. Returns whether there was any, or `bodies` is empty.
     fn take(&mut self, bodies: Vec<BodyKey>) -> bool {
         let (mut asked, before) = (self.0.asked.lock().unwrap_or_else(PoisonError::into_inner), self.1.len());
@@ -101,7 +101,7 @@ impl Claim {
     }
 }
 
-impl Drop for Claim {
+impl Drop for Reservation {
     fn drop(&mut self) {
         let mut asked = self.0.asked.lock().unwrap_or_else(PoisonError::into_inner);
         self.1.iter().for_each(|body| _ = asked.remove(body));
@@ -276,11 +276,11 @@ impl<M: Machine> GroupCore<M> {
             (repair.is_writing, repair.has_asked, repair.ticks, repair.download) = (true, false, 0, None);
             self.write_repaired(writes, out);
         } else if !std::mem::replace(&mut repair.has_asked, true) {
-            // The last claim has lasted until now, when the bodies that it brought are written.
-            repair.claim = Claim(self.options.repaired_bodies.clone(), Vec::new());
-            let Repair { wanted, claim, ticks, .. } = &mut *repair;
+            // The last reservation has lasted until now, when the bodies that it brought are written.
+            repair.reservation = Reservation(self.options.repaired_bodies.clone(), Vec::new());
+            let Repair { wanted, reservation, ticks, .. } = &mut *repair;
             let asked =
-                wanted.keys().filter(|index| claim.take(self.lacking_bodies(**index)) || *ticks >= SHARED_TICKS);
+                wanted.keys().filter(|index| reservation.take(self.lacking_bodies(**index)) || *ticks >= SHARED_TICKS);
             let entries = asked.map(|&index| LogPosition { index, term: self.term_at(index) }).collect();
             let mut request = RepairRequest { entries, ..RepairRequest::default() };
             if let Some(download) = &repair.download {
@@ -357,7 +357,7 @@ impl<M: Machine> GroupCore<M> {
         Ok(())
     }
 
-    /// Mends the wanted entries in their order, as far as the peers' answers allow. Returns whether it has advanced.
+    /// Repairs the wanted entries in their order, as far as the peers' answers allow. Returns whether it has advanced.
     fn repair_entries(&mut self, repair: &mut Repair, writes: &mut Vec<Write>) -> Result<bool, Error> {
         if repair.wanted.is_empty() {
             self.verify(repair)?;

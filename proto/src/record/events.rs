@@ -24,8 +24,8 @@ pub struct Delivery {
     pub get_seq: u64,
     /// Whether the message was delivered before.
     pub redelivered: bool,
-    /// Whether the leader sends this before the delivery is committed. A session that accepts it must claim it: see
-    /// [`Command::Claims`](super::Command::Claims).
+    /// Whether the leader sends this before the delivery is committed. A session that accepts it must send a receipt: see
+    /// [`Command::EarlyReceipts`](super::Command::EarlyReceipts).
     pub is_early: bool,
     /// How often the message was delivered before.
     pub acquired: u32,

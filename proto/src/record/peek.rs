@@ -1,9 +1,9 @@
 //! What a queue's leader needs to know about a batch before it decodes the whole batch.
 
 use super::{
-    BATCH_HEADER_LEN, Command, KIND_BROADCAST, KIND_CLAIMS, KIND_DELETE, KIND_END_HANDOVER, KIND_GET, KIND_GRANT,
-    KIND_MODIFY, KIND_PUBLISH, KIND_PURGE, KIND_REPLIES_RECEIVED, KIND_RESTORE, KIND_SETTLE, KIND_STAT, Result,
-    SessionId, Stored, batches, take_long, take_u8, take_u32, take_u64,
+    BATCH_HEADER_LEN, Command, KIND_BROADCAST, KIND_DELETE, KIND_EARLY_RECEIPTS, KIND_END_HANDOVER, KIND_GET,
+    KIND_GRANT, KIND_MODIFY, KIND_PUBLISH, KIND_PURGE, KIND_REPLIES_RECEIVED, KIND_RESTORE, KIND_SETTLE, KIND_STAT,
+    Result, SessionId, Stored, batches, take_long, take_u8, take_u32, take_u64,
 };
 use crate::queue;
 
@@ -40,8 +40,9 @@ pub fn may_be_throttled(batch: &[u8]) -> bool {
 /// Whether a batch only settles deliveries and asks for more, outside a transaction.
 pub fn only_settles(batch: &[u8]) -> bool {
     batches(batch).flatten().all(|batch| batch.speculation.is_some())
-        && kinds(batch)
-            .all(|kind| matches!(kind, KIND_SETTLE | KIND_CLAIMS | KIND_GRANT | KIND_GET | KIND_REPLIES_RECEIVED))
+        && kinds(batch).all(|kind| {
+            matches!(kind, KIND_SETTLE | KIND_EARLY_RECEIPTS | KIND_GRANT | KIND_GET | KIND_REPLIES_RECEIVED)
+        })
 }
 
 /// The kinds of a batch's commands.

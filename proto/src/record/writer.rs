@@ -4,11 +4,12 @@ use bytes::{Bytes, BytesMut};
 use prost::Message as _;
 
 use super::{
-    BATCH_HEADER_LEN, COMMAND_HEADER_LEN, Command, KIND_ATTACH, KIND_CALL, KIND_CANCEL, KIND_CHANGE_CUT, KIND_CLAIMS,
-    KIND_CONFIGURE, KIND_DELETE, KIND_END_HANDOVER, KIND_ENTRIES_LOST, KIND_FENCED, KIND_GET, KIND_GRANT, KIND_LEASE,
-    KIND_MESSAGES_LOST, KIND_MODIFY, KIND_NODE_DOWN, KIND_NODE_UNREACHABLE, KIND_PARTS_LOST, KIND_PUBLISH, KIND_PURGE,
-    KIND_READ, KIND_RECEIPTS, KIND_REMOVE_DEAD_LETTERS, KIND_REPLIES_RECEIVED, KIND_RESTORE, KIND_ROOM,
-    KIND_SESSION_DOWN, KIND_SETTLE, KIND_STAT, KIND_TICK, KIND_WRITTEN, NumberRange, Outcome, Publish, SessionId,
+    BATCH_HEADER_LEN, COMMAND_HEADER_LEN, Command, KIND_ATTACH, KIND_CALL, KIND_CANCEL, KIND_CHANGE_BACKUP,
+    KIND_CONFIGURE, KIND_DELETE, KIND_EARLY_RECEIPTS, KIND_END_HANDOVER, KIND_ENTRIES_LOST, KIND_FENCED, KIND_GET,
+    KIND_GRANT, KIND_LEASE, KIND_MESSAGES_LOST, KIND_MODIFY, KIND_NODE_DOWN, KIND_NODE_UNREACHABLE, KIND_PARTS_LOST,
+    KIND_PUBLISH, KIND_PURGE, KIND_READ, KIND_RECEIPTS, KIND_REMOVE_DEAD_LETTERS, KIND_REPLIES_RECEIVED, KIND_RESTORE,
+    KIND_ROOM, KIND_SESSION_DOWN, KIND_SETTLE, KIND_STAT, KIND_TICK, KIND_WRITTEN, NumberRange, Outcome, Publish,
+    SessionId,
 };
 use crate::buffer::Append;
 use crate::queue;
@@ -127,10 +128,10 @@ impl BatchWriter {
             Command::Written(written) => self.message(KIND_WRITTEN, written),
             Command::RepliesReceived(received) => self.message(KIND_REPLIES_RECEIVED, received),
             Command::Grant(grant) => self.message(KIND_GRANT, grant),
-            Command::Claims(claims) => self.message(KIND_CLAIMS, claims),
+            Command::EarlyReceipts(receipts) => self.message(KIND_EARLY_RECEIPTS, receipts),
             Command::Fenced(fenced) => self.message(KIND_FENCED, fenced),
             Command::MessagesLost(lost) => self.message(KIND_MESSAGES_LOST, lost),
-            Command::ChangeCut(change) => self.message(KIND_CHANGE_CUT, change),
+            Command::ChangeBackup(change) => self.message(KIND_CHANGE_BACKUP, change),
             Command::Lease(lease) => self.message(KIND_LEASE, lease),
             Command::EndHandover => self.header(KIND_END_HANDOVER, 0),
             Command::Tick => self.header(KIND_TICK, 0),

@@ -12,7 +12,7 @@ async function traffic(stage, vhost, queue) {
   channel.on("close", () => clearInterval(timer));
 }
 
-const figure = (page, label) => page.locator(".tile", { hasText: label }).locator("dd");
+const metric = (page, label) => page.locator(".tile", { hasText: label }).locator("dd");
 
 export default {
   async "it shows what flows"(stage) {
@@ -20,7 +20,7 @@ export default {
     const page = await stage.open();
     await traffic(stage, vhost, "flow");
     for (const label of ["Published", "Delivered", "Acknowledged"]) {
-      await until(async () => /^[1-9]\d*/.test(await figure(page, label).innerText()), `the rate of ${label}`);
+      await until(async () => /^[1-9]\d*/.test(await metric(page, label).innerText()), `the rate of ${label}`);
     }
     await page.locator(".chart .u-over").first().hover();
     await page.getByLabel("Time range of charts").selectOption("1h");
@@ -62,7 +62,7 @@ export default {
     await stage.nodes("kill", 3);
     await page.getByRole("link", { name: /Node \S+3 is down/ }).waitFor();
     await page.getByText(/Node \S+3 is down or cannot be reached/).first().waitFor();
-    await until(async () => /^[1-9]\d*/.test(await figure(page, "Published").innerText()), "messages that flow on");
+    await until(async () => /^[1-9]\d*/.test(await metric(page, "Published").innerText()), "messages that flow on");
     await page.getByRole("link", { name: /a replica down/ }).waitFor();
     await stage.nodes("start", 3);
     await page.getByText(/Node \S+3 is up/).first().waitFor();

@@ -91,7 +91,7 @@ export default {
     for (let sent = 0; sent < 5; sent += 1) channel.sendToQueue("two", Buffer.from("x"));
     await channel.waitForConfirms();
     const ready = page.locator("tr", { hasText: "two" }).locator("td.number").first();
-    await until(async () => (await ready.innerText()) === "5", "new figures");
+    await until(async () => (await ready.innerText()) === "5", "new metrics");
     assert.equal((await names(page)).join(), "one,two");
     await page.getByRole("searchbox").hover();
     await until(async () => (await names(page)).join() === "two,one", "the new order");

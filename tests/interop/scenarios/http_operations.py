@@ -203,7 +203,7 @@ def metrics_are_per_object_if_configured(_):
 
 
 def a_client_that_is_held_back_is_told_apart_with_its_reason(cluster):
-    def figure(name):
+    def metric(name):
         with urllib.request.urlopen("http://127.0.0.1:15692/metrics", timeout=PATIENCE) as response:
             lines = response.read().decode().splitlines()
         return next(float(line.split()[-1]) for line in lines if line.startswith(name + " "))
@@ -221,12 +221,12 @@ def a_client_that_is_held_back_is_told_apart_with_its_reason(cluster):
         # pika reads its socket only while it is asked to.
         channel.basic_consume("unread", lambda *_: None)
         until("the connection says why it is in flow", lambda: reasons() == ["unread_output"])
-        equal(figure('warren_held_connections{reason="unread_output"}'), 1, "held connections")
-        check(figure('warren_budget_used_bytes{budget="output"}') >= 4 << 20, "the output counts towards its budget")
+        equal(metric('warren_held_connections{reason="unread_output"}'), 1, "held connections")
+        check(metric('warren_budget_used_bytes{budget="output"}') >= 4 << 20, "the output counts towards its budget")
         channel.queue_delete("unread")
-    until("no connection is held", lambda: figure('warren_held_connections{reason="unread_output"}') == 0)
+    until("no connection is held", lambda: metric('warren_held_connections{reason="unread_output"}') == 0)
     for name in ("log_sync_seconds", "log_batch_bytes", "commit_seconds", "confirm_seconds"):
-        check(figure("warren_%s_sum" % name) > 0, "warren_%s has measured something" % name)
+        check(metric("warren_%s_sum" % name) > 0, "warren_%s has measured something" % name)
     node = cluster.api("GET", "/nodes/" + node_name(1))
     check(node["log_sync_ms"] > 0 and node["commit_ms"] > 0, "the node shows its times: %r" % node)
 

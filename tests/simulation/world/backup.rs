@@ -1,5 +1,5 @@
 //! Makes backups during the faults, with the tool's real decisions, and checks their promise: a message that was confirmed
-//! before a backup began, and not settled before its cuts were open, is in it, and in its order.
+//! before a backup began, and not settled before its backup snapshots were open, is in it, and in its order.
 //!
 //! Steps and answers are lost, repeated and late. Some backups are read very slowly, and some are abandoned.
 
@@ -11,7 +11,7 @@ use tokio::sync::oneshot::{self, Receiver, error::TryRecvError};
 use warren_cluster::{GroupId, NodeId};
 use warren_directory::directory::Inbound;
 use warren_machines::backup::{
-    Action, Ask, Backup, CUTS_MAX, Error, IDLE_TIMEOUT_MS, Outcome, RENEW_MS, Reply, Step, StepResult,
+    Action, Ask, BACKUPS_MAX, Backup, Error, IDLE_TIMEOUT_MS, Outcome, RENEW_MS, Reply, Step, StepResult,
 };
 use warren_machines::metadata;
 use warren_model::message;
@@ -31,7 +31,7 @@ pub(crate) struct Backups {
     /// A step that arrives again, much later.
     late: Option<Ask>,
     has_abandoned: bool,
-    /// When each queue last had no room for another cut.
+    /// When each queue last had no room for another snapshot.
     full_ms: BTreeMap<u64, u64>,
 }
 
@@ -56,7 +56,7 @@ enum Wait {
 struct File {
     /// The messages that were confirmed at the start, with their publishers' connections.
     confirmed: BTreeMap<MessageId, u64>,
-    /// Those that were settled when all cuts were open.
+    /// Those that were settled when all snapshots were open.
     settled: BTreeSet<MessageId>,
     /// What the MQTT store had at the start.
     stored: Stored,
@@ -119,11 +119,12 @@ impl World {
             self.send_step(&late, random);
         }
         if let Err(error) = self.take_reply(&mut tool, random) {
-            // Late and lost steps leave cuts behind, whose timeouts begin again with each leader.
+            // Late and lost steps leave snapshots behind, whose timeouts begin again with each leader.
             let was_full = |group| backups.full_ms.get(&group).is_some_and(|full_ms| now_ms < full_ms + RENEW_MS);
             let is_crowded_out = matches!(error, Error::Stalled(group) if was_full(group));
-            let is_spoiled = self.checker.destroyed.as_ref().is_some_and(|entry| error == Error::CutLost(entry.group));
-            // Otherwise only the loss of a majority can take a cut or a queue away.
+            let is_spoiled =
+                self.checker.destroyed.as_ref().is_some_and(|entry| error == Error::SnapshotLost(entry.group));
+            // Otherwise only the loss of a majority can take a snapshot or a queue away.
             if !self.options.recovers && !self.options.shrinks && !is_crowded_out && !is_spoiled {
                 self.checker.fail(format!("a backup has failed: {error:?}"));
             }
@@ -141,7 +142,7 @@ impl World {
                     from.messages += u64::from(from.messages > 0 && ask.node != Some(tool.reader));
                 }
                 let is_full =
-                    |group| self.replicas(group).any(|it| it.core().machine().base().backups().count() == CUTS_MAX);
+                    |group| self.replicas(group).any(|it| it.core().machine().base().backups().count() == BACKUPS_MAX);
                 backups
                     .full_ms
                     .extend(ask.groups.iter().filter(|group| is_full(**group)).map(|group| (*group, now_ms)));
@@ -228,11 +229,11 @@ impl World {
 
     fn send_step(&mut self, ask: &Ask, random: &mut Random) -> Vec<Receiver<(StepResult, Bytes)>> {
         let mut answers = Vec::new();
-        // This bug shows only if the cuts open at different times.
+        // This bug shows only if the snapshots open at different times.
         let lost = if ask.step == Step::Open && self.mutation == Some(Mutation::ClosesEarly) { 6_000 } else { 1_000 };
         for id in ask.node.map_or_else(|| self.members.clone(), |id| vec![id]) {
             let Some(process) = self.nodes[&id].process.as_ref().filter(|_| self.serves_tool(id)) else { continue };
-            // A cut that is not released takes the room of later ones, so the faults alone lose those steps.
+            // A snapshot that is not released takes the room of later ones, so the faults alone lose those steps.
             let groups = ask.groups.iter().filter(|_| ask.step == Step::Release || !random.chance(lost));
             for mailbox in groups.filter_map(|group| process.inbox.directory.mailbox(*group)) {
                 let (answer, answered) = oneshot::channel();
@@ -244,12 +245,12 @@ impl World {
         answers
     }
 
-    /// Describes a backup that has not ended, or a cut that is not released.
+    /// Describes a backup that has not ended, or a snapshot that is not released.
     pub(crate) fn backup_unrest(&self) -> String {
         let mut replicas = self.nodes.values().flat_map(|node| &node.process).flat_map(|process| process.replicas());
         match replicas.find(|(_, replica)| replica.core().machine().base().backups().next().is_some()) {
             _ if self.backups.as_ref().is_some_and(|backups| backups.tool.is_some()) => "a backup runs; ".to_owned(),
-            Some((group, _)) => format!("group {group} keeps a cut; "),
+            Some((group, _)) => format!("group {group} keeps a snapshot; "),
             None => String::new(),
         }
     }

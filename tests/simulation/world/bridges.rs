@@ -55,7 +55,7 @@ enum Life {
     /// Leaders move, and nodes drain and restart in order. Nothing may fail, be repeated or change its order.
     Ordinary,
     Faulty,
-    /// The owner falls silent for good, and never counts as down.
+    /// The holder falls silent for good, and never counts as down.
     Silence,
 }
 
@@ -148,7 +148,7 @@ impl Bridging<'_> {
             let placement = Placement::on(vec![1, 2, 3], self.world.work.from(1, 3));
             let (vhost, name) = ("/".into(), name.into());
             let declare =
-                DeclareQueue { vhost, name, durable: true, auto_delete, exclusive_owner: None, arguments, placement };
+                DeclareQueue { vhost, name, durable: true, auto_delete, exclusive_holder: None, arguments, placement };
             self.world.change(1, Change::DeclareQueue(declare))?;
         }
         for name in [TARGET, AWAY] {
@@ -216,15 +216,15 @@ impl Bridging<'_> {
             let until_ms = self.world.now_ms() + self.world.faults.from(0, 1_000);
             self.until("the next disturbance is due", |run| run.world.now_ms() >= until_ms)?;
             let any = self.world.faults.from(1, 3);
-            let owner = self.hosts.values().find(|host| host.is_pumping()).map_or(any, |host| host.own.node);
+            let holder = self.hosts.values().find(|host| host.is_pumping()).map_or(any, |host| host.own.node);
             match (self.setup.life, self.world.faults.below(4)) {
                 (Life::Silence, _) => {
-                    self.world.nodes.get_mut(&owner).expect("a node").frozen_until_us = u64::MAX / 2;
+                    self.world.nodes.get_mut(&holder).expect("a node").frozen_until_us = u64::MAX / 2;
                     break;
                 }
-                (Life::Faulty, drawn @ 0..2) => self.world.crash(owner, drawn == 0),
-                (Life::Ordinary, 0) if owner != STEADY_NODE => self.restart(owner)?,
-                (_, 1) => (1..=3).for_each(|node| self.ask(Change::DrainNode { node, draining: node == owner })),
+                (Life::Faulty, drawn @ 0..2) => self.world.crash(holder, drawn == 0),
+                (Life::Ordinary, 0) if holder != STEADY_NODE => self.restart(holder)?,
+                (_, 1) => (1..=3).for_each(|node| self.ask(Change::DrainNode { node, draining: node == holder })),
                 _ => {
                     let catalog = self.world.ready_nodes().first().map(|node| self.world.catalog_of(*node));
                     for queue in catalog.unwrap_or_default().all_queues() {
@@ -240,7 +240,7 @@ impl Bridging<'_> {
 
     fn restart(&mut self, node: NodeId) -> Result<(), Violation> {
         self.hosts.get_mut(&node).expect("all nodes are up").is_retiring = true;
-        self.until("the node has released its bridge", |run| !run.hosts[&node].ownership.has_claims())?;
+        self.until("the node has released its bridge", |run| !run.hosts[&node].leases.has_leases())?;
         self.world.crash(node, true);
         self.until("the node is back", |run| run.hosts.len() == 3 && run.world.is_whole())
     }
@@ -253,7 +253,8 @@ impl Bridging<'_> {
             self.until("the full queue has not held up the other", |run| run.len(TARGET) >= Some(MESSAGES))?;
             self.readers.entry(AWAY).or_default();
         }
-        let is_deleted = |run: &Self| run.awake().all(|node| run.world.catalog_of(node).claims().next().is_none());
+        let is_deleted =
+            |run: &Self| run.awake().all(|node| run.world.catalog_of(node).bridge_leases().next().is_none());
         self.until("the bridge has done its work", |run| match kind {
             // After a crash it may move more than it should, and wait for further messages.
             Kind::Count => run.len(SOURCE).is_some_and(|left| left == 0 || is_deleted(run)),
@@ -271,7 +272,7 @@ impl Bridging<'_> {
             let copies_max = match () {
                 () if *queue == AWAY || !is_read_late => u64::MAX,
                 () if life == Life::Faulty && (is_source_remote || is_destination_remote) => u64::MAX,
-                // The next owner does not know which queues have a message that waits for the full one.
+                // The next holder does not know which queues have a message that waits for the full one.
                 () if kind == Kind::Fanout && is_source_remote => self.shared.attempts,
                 () => 1,
             };
@@ -334,7 +335,7 @@ impl Bridging<'_> {
     }
 
     fn read(&mut self) {
-        // A reader must not fall silent with the owner.
+        // A reader must not fall silent with the holder.
         let is_safe = |node: &NodeId| {
             self.setup.life != Life::Silence || (self.shared.attempts > 0 && !self.hosts[node].is_pumping())
         };

@@ -37,7 +37,7 @@ pub(crate) enum Scenario {
     AbandonedMajority,
     /// A queue is bound while a publisher's node is frozen, partitioned or taken for dead. What is confirmed afterwards must reach it.
     MissedBinding,
-    /// A shovel or a federation link moves a backlog, while its owner changes.
+    /// A shovel or a federation link moves a backlog, while its holder changes.
     Bridge,
     /// Clients use all features of queues, and each message must be accounted for.
     Features,
@@ -266,7 +266,7 @@ impl World {
             name: "reply".into(),
             durable: true,
             auto_delete: false,
-            exclusive_owner: None,
+            exclusive_holder: None,
             arguments: Table::new(),
             placement: Placement::on(vec![healthy], healthy),
         };

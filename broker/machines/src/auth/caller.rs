@@ -1,13 +1,13 @@
-//! A principal outside a session: the caller of an HTTP request, and the setter of a shovel or an upstream.
+//! A principal outside a session: the caller of an HTTP request, and the owner of a shovel or an upstream.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
+use warren_model::name::UserName;
 
 use super::{BackendKind, Principal, Rights};
-use warren_model::name::UserName;
 
 /// A realm and a name. It tells a user from a namesake in another backend.
 pub type UserKey = (BackendKind, UserName);
@@ -48,13 +48,13 @@ impl Caller {
 /// Who has set a shovel or an upstream, as the metadata and exported definitions keep it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(untagged)]
-pub enum Setter {
+pub enum Owner {
     Local(UserName),
     /// It has no password, and no expiry: a bridge outlives the token with which it was set.
     External(Box<Principal>),
 }
 
-impl Setter {
+impl Owner {
     pub fn of(principal: &Principal) -> Self {
         if principal.is_only_local() {
             return Self::Local(principal.name.clone());
@@ -81,15 +81,15 @@ mod tests {
     use crate::auth::{Password, Remote};
 
     #[test]
-    fn a_stored_setter_has_its_realm_and_no_password() {
+    fn a_stored_owner_has_its_realm_and_no_password() {
         let (backend, local) = (BackendKind::Ldap, Principal::local("ann".into()));
         let with = |password, expires_ms| {
             let remote =
                 Remote { backend, subject: "cn=ann".into(), password, allows_resources: false, allows_topics: true };
             Principal { authn: backend, rights: Rights::Remote(remote), expires_ms, ..local.clone() }
         };
-        let stored = |principal| serde_json::to_string(&Setter::of(&principal)).expect("JSON");
-        let read = serde_json::from_str::<Setter>(&stored(with(Some(Password(b"hush".into())), Some(1))));
+        let stored = |principal| serde_json::to_string(&Owner::of(&principal)).expect("JSON");
+        let read = serde_json::from_str::<Owner>(&stored(with(Some(Password(b"hush".into())), Some(1))));
         assert_eq!(read.expect("it was written").principal(), with(None, None));
         assert_eq!(stored(local), r#""ann""#);
     }

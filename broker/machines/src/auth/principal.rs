@@ -197,7 +197,7 @@ impl Principal {
 
 /// Who a client says that it is.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Claim {
+pub struct Credentials {
     pub peer: IpAddr,
     /// A backend that takes tokens ignores it.
     pub user: String,

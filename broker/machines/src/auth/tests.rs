@@ -128,7 +128,7 @@ fn guest_may_log_in_only_from_loopback() {
     assert!(may_connect_from::<&str>("guest", Ipv4Addr::new(10, 0, 0, 1).into(), &[]));
 }
 
-fn credentials_of(mechanism: &str, response: &Bytes) -> Result<Credentials, String> {
+fn credentials_of(mechanism: &str, response: &Bytes) -> Result<PlainCredentials, String> {
     let Identity::Password(_, credentials) = Identity::from_sasl(mechanism, response)? else { panic!("no password") };
     Ok(credentials)
 }

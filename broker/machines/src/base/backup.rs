@@ -1,6 +1,6 @@
 //! Which of a queue's messages belong to a backup, and how a queue takes them back.
 //!
-//! A [`Cut`] has the messages that the queue held when it was opened, and all that arrived until it was closed, even if
+//! A [`BackupSnapshot`] has the messages that the queue held when it was opened, and all that arrived until it was closed, even if
 //! they were settled meanwhile. Like the machine, it knows only where they are in the log. It is replicated state, and its
 //! log entries are live, so every later leader can read it.
 
@@ -10,11 +10,11 @@ use std::task::Poll;
 
 use bytes::Bytes;
 use warren_proto::backup::{Message as Copied, Part};
-use warren_proto::queue::{ChangeCut, Restore, change_cut::Change};
+use warren_proto::queue::{ChangeBackup, Restore, change_backup::Change};
 use warren_proto::record::Origin;
 
 use super::{AnyMachine, Arrival, Base, DeadLetter, LogRef, MessageMachine, Modified, Reason, Route, Rules};
-use crate::backup::{CUTS_MAX, CutState, Position};
+use crate::backup::{BACKUPS_MAX, BackupState, Position};
 
 /// What a message counts in addition to its size, so that a part of tiny messages takes no longer to read.
 const MESSAGE_BYTES: usize = 128;
@@ -23,7 +23,7 @@ const MESSAGE_BYTES: usize = 128;
 const NO_MESSAGE: Bytes = Bytes::from_static(&[0; 8]);
 
 #[derive(Clone, Debug)]
-pub(crate) struct Cut {
+pub(crate) struct BackupSnapshot {
     /// The index of the entry that has opened it.
     pub(crate) opened: u64,
     pub(crate) is_closed: bool,
@@ -34,13 +34,13 @@ pub(crate) struct Cut {
 /// Reads the time and the payload of the log entry at an index.
 pub type ReadEntry<'a> = dyn FnMut(u64) -> Poll<Option<(u64, Bytes)>> + 'a;
 
-/// The messages of a closed cut that a leader has yet to read.
-pub trait CutReader: Send {
+/// The messages of a closed backup snapshot that a leader has yet to read.
+pub trait BackupReader: Send {
     /// Skips what other leaders have read. Returns false if the reader is beyond that position.
     fn seek(&mut self, to: Position) -> bool;
 
     /// Takes the next messages, in the order in which they would leave the queue, until they have `bytes`, which must be
-    /// the same for all readers of a cut. Returns them with the position of the next part, if there is one.
+    /// the same for all readers of a snapshot. Returns them with the position of the next part, if there is one.
     ///
     /// If `entry` is pending, the next call goes on with the same part. If the log lacks a message, the result is `None`
     /// and the reader must be dropped.
@@ -78,66 +78,67 @@ impl OpenPart {
 /// A message's place, what the machine knows of it, and what consumers have added. An empty place means no message.
 pub type Saved = (LogRef, Restore, Option<Modified>);
 
-/// Reads a cut whose messages are known one by one.
+/// Reads a snapshot whose messages are known one by one.
 struct ListReader {
     messages: Peekable<Box<dyn Iterator<Item = Saved> + Send>>,
     part: OpenPart,
 }
 
 impl Base {
-    /// The backups that have a cut.
+    /// The backups that have a snapshot.
     pub fn backups(&self) -> impl Iterator<Item = u64> {
-        self.cuts.keys().copied()
+        self.backups.keys().copied()
     }
 
-    pub fn cut(&self, backup: u64) -> Option<CutState> {
-        let Cut { opened, is_closed, queue } = self.cuts.get(&backup)?;
-        Some(CutState {
+    pub fn backup_state(&self, backup: u64) -> Option<BackupState> {
+        let BackupSnapshot { opened, is_closed, queue } = self.backups.get(&backup)?;
+        Some(BackupState {
             opened: *opened,
-            messages: is_closed.then(|| queue.cut_len() + queue.base().dead_letters_len()),
+            messages: is_closed.then(|| queue.backup_len() + queue.base().dead_letters_len()),
         })
     }
 
     /// Whether applying this would change anything.
-    pub fn is_changed_by(&self, change: ChangeCut) -> bool {
-        let cut = self.cuts.get(&change.backup);
+    pub fn is_changed_by(&self, change: ChangeBackup) -> bool {
+        let snapshot = self.backups.get(&change.backup);
         match change.change() {
-            Change::Open => cut.is_none() && self.cuts.len() < CUTS_MAX && self.can_keep_cuts(),
-            Change::Close => cut.is_some_and(|cut| !cut.is_closed),
-            Change::Release => cut.is_some(),
+            Change::Open => snapshot.is_none() && self.backups.len() < BACKUPS_MAX && self.can_keep_backups(),
+            Change::Close => snapshot.is_some_and(|snapshot| !snapshot.is_closed),
+            Change::Release => snapshot.is_some(),
         }
     }
 
-    /// After a salvage, a cut could have other messages than a backup has already seen in it.
-    fn can_keep_cuts(&self) -> bool {
+    /// After a salvage, a snapshot could have other messages than a backup has already seen in it.
+    fn can_keep_backups(&self) -> bool {
         !self.ended && self.salvage_since.is_none()
     }
 
-    /// Releases the cuts that need a lost entry, which fails their backups.
+    /// Releases the snapshots that need a lost entry, which fails their backups.
     pub(crate) fn release_cuts_with(&mut self, is_lost: impl Fn(u64) -> bool) {
-        let spoiled = self.cuts.iter().filter(|(_, cut)| cut.queue.held().into_iter().flatten().any(&is_lost));
-        self.cut_changes.extend(spoiled.map(|(backup, _)| release(*backup)));
+        let spoiled =
+            self.backups.iter().filter(|(_, snapshot)| snapshot.queue.held().into_iter().flatten().any(&is_lost));
+        self.backup_changes.extend(spoiled.map(|(backup, _)| release(*backup)));
     }
 
-    pub(crate) fn is_in_cut(&self, index: u64) -> bool {
-        self.cuts.values().any(|cut| cut.queue.holds(index))
+    pub(crate) fn is_in_backup(&self, index: u64) -> bool {
+        self.backups.values().any(|snapshot| snapshot.queue.holds(index))
     }
 
     #[inline]
     pub(crate) fn take_freed(&mut self, out: &mut Vec<u64>) {
         self.live_entries.take_freed(out);
-        if !self.cuts.is_empty() {
-            out.retain(|index| !self.is_in_cut(*index));
+        if !self.backups.is_empty() {
+            out.retain(|index| !self.is_in_backup(*index));
         }
     }
 
-    /// A reader at the start of a cut, if that is closed.
-    pub fn read_cut(&self, backup: u64) -> Option<Box<dyn CutReader>> {
-        Some(self.cuts.get(&backup).filter(|cut| cut.is_closed)?.queue.read_cut())
+    /// A reader at the start of a snapshot, if that is closed.
+    pub fn read_backup(&self, backup: u64) -> Option<Box<dyn BackupReader>> {
+        Some(self.backups.get(&backup).filter(|snapshot| snapshot.is_closed)?.queue.read_backup())
     }
 
-    /// A reader of this cut's dead letters, and then of these messages.
-    pub fn cut_reader(&self, messages: impl Iterator<Item = Saved> + Send + 'static) -> Box<dyn CutReader> {
+    /// A reader of this snapshot's dead letters, and then of these messages.
+    pub fn backup_reader(&self, messages: impl Iterator<Item = Saved> + Send + 'static) -> Box<dyn BackupReader> {
         let letters = self.dead_letters(0).filter_map(|(number, _)| self.dead_letter(number));
         let letters = VecDeque::from_iter(letters.map(|(letter, route)| (letter.clone(), route.clone())));
         let messages: Box<dyn Iterator<Item = Saved> + Send> = Box::new(letters.into_iter().map(saved).chain(messages));
@@ -158,41 +159,43 @@ fn saved((letter, route): (DeadLetter, Route)) -> Saved {
 
 /// Applies the changes of the entry at `index`, once its messages are counted.
 #[cold]
-pub(crate) fn change_cuts(machine: &mut impl MessageMachine, index: u64) {
+pub(crate) fn change_backups(machine: &mut impl MessageMachine, index: u64) {
     let base = machine.base_mut();
-    if !base.can_keep_cuts() {
-        base.cut_changes = base.backups().map(release).collect();
+    if !base.can_keep_backups() {
+        base.backup_changes = base.backups().map(release).collect();
     }
-    for change in std::mem::take(&mut base.cut_changes) {
+    for change in std::mem::take(&mut base.backup_changes) {
         match machine.base().is_changed_by(change).then(|| change.change()) {
-            Some(Change::Open) => open_cut(machine, change.backup, index),
+            Some(Change::Open) => open_backup(machine, change.backup, index),
             Some(Change::Close) => {
-                let mut cut = machine.base_mut().cuts.remove(&change.backup).expect("only an open cut is closed");
-                machine.close_cut(&mut cut.queue);
-                machine.base_mut().cuts.insert(change.backup, Cut { is_closed: true, ..cut });
+                let mut snapshot =
+                    machine.base_mut().backups.remove(&change.backup).expect("only an open snapshot is closed");
+                machine.close_backup(&mut snapshot.queue);
+                machine.base_mut().backups.insert(change.backup, BackupSnapshot { is_closed: true, ..snapshot });
             }
-            Some(Change::Release) => release_cut(machine, change.backup),
+            Some(Change::Release) => release_backup(machine, change.backup),
             None => {}
         }
     }
 }
 
-fn open_cut(machine: &mut impl Rules, backup: u64, opened: u64) {
+fn open_backup(machine: &mut impl Rules, backup: u64, opened: u64) {
     let base = machine.base();
-    let queue = machine.open_cut(Base {
+    let queue = machine.open_backup(Base {
         dead_letters: base.dead_letters.clone(),
         live_entries: base.live_entries.clone(),
         now_ms: base.now_ms,
         ..Base::new(base.declared.clone())
     });
-    machine.base_mut().cuts.insert(backup, Cut { opened, is_closed: false, queue });
+    machine.base_mut().backups.insert(backup, BackupSnapshot { opened, is_closed: false, queue });
 }
 
-fn release_cut(machine: &mut impl MessageMachine, backup: u64) {
-    // The cut filters the freed entries one last time, so that none is freed twice.
+fn release_backup(machine: &mut impl MessageMachine, backup: u64) {
+    // The snapshot filters the freed entries one last time, so that none is freed twice.
     let mut freed = Vec::new();
     machine.take_freed(&mut freed);
-    let kept = machine.base_mut().cuts.remove(&backup).into_iter().flat_map(|cut| cut.queue.held()).flatten();
+    let kept =
+        machine.base_mut().backups.remove(&backup).into_iter().flat_map(|snapshot| snapshot.queue.held()).flatten();
     freed.extend(kept.filter(|index| !machine.is_live(*index)));
     machine.base_mut().live_entries.free(freed);
 }
@@ -223,11 +226,11 @@ impl Base {
     }
 }
 
-fn release(backup: u64) -> ChangeCut {
-    ChangeCut { backup, change: Change::Release.into() }
+fn release(backup: u64) -> ChangeBackup {
+    ChangeBackup { backup, change: Change::Release.into() }
 }
 
-impl CutReader for ListReader {
+impl BackupReader for ListReader {
     fn seek(&mut self, to: Position) -> bool {
         if to.messages > self.part.position.messages {
             let taken = self.part.position.messages + self.part.messages.len() as u64;

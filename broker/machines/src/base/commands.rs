@@ -71,7 +71,7 @@ pub(crate) fn repeat_reply(
                 Some(known) => ReplyKind::Attached(attached(&base.consumers.get(*known).attach)),
                 // The consumer does not exist: it was refused, or was cancelled after it had started. Its session
                 // still waits if the queue has cancelled it, because its node was unreachable.
-                None if !base.ended && attach.owner.is_none() && base.consumers.admits(attach.exclusive) => {
+                None if !base.ended && attach.holder.is_none() && base.consumers.admits(attach.exclusive) => {
                     ReplyKind::Cancelled(queue::Cancelled::default())
                 }
                 None => ReplyKind::AttachRefused(queue::AttachRefused { exclusive: !base.ended }),
@@ -110,10 +110,10 @@ fn attach(machine: &mut impl Rules, slot: u32, mut attach: queue::Attach, out: &
     if base.ended || attach.consumer == 0 || known.is_some() {
         return ReplyKind::AttachRefused(queue::AttachRefused { exclusive: false });
     }
-    let owner = attach.owner.unwrap_or_default();
-    let mut rivals = attach.owner.map(|_| base.consumers.of_bridge(owner.bridge)).unwrap_or_default();
+    let holder = attach.holder.unwrap_or_default();
+    let mut rivals = attach.holder.map(|_| base.consumers.of_bridge(holder.bridge)).unwrap_or_default();
     rivals.remove(&slot);
-    if !base.consumers.admits(attach.exclusive) || rivals.values().any(|epoch| *epoch > owner.epoch) {
+    if !base.consumers.admits(attach.exclusive) || rivals.values().any(|epoch| *epoch > holder.epoch) {
         return ReplyKind::AttachRefused(queue::AttachRefused { exclusive: true });
     }
     (attach.more_waits_sent, attach.is_suspended) = (false, false);

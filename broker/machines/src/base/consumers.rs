@@ -214,7 +214,7 @@ impl Consumers {
             Some(active) => {
                 let (current, other) = (&self.all[active], &self.all[best]);
                 let is_preempted = preempts && other.rank() > current.rank();
-                // A suspended consumer may hold early deliveries that it has not claimed yet.
+                // A suspended consumer may hold early deliveries for which it has sent no receipt yet.
                 if is_preempted && (current.unsettled > 0 || current.attach.is_suspended) {
                     self.all[active].is_standby = true;
                     self.leave_rotation_without_credit();
@@ -358,7 +358,7 @@ impl Consumers {
             let consumer = &mut self.all[*slot];
             let is_paused = consumer.is_standby || consumer.is_allowance_used_up();
             let gets_more = any_ready && consumer.has_link_credit() && !is_paused;
-            // The last delivery of a suspended consumer is not known before its session has sent all claims.
+            // The last delivery of a suspended consumer is not known before its session has sent all receipts.
             if consumer.attach.is_suspended || (consumer.attach.drain && gets_more) {
                 return true;
             }
@@ -500,13 +500,13 @@ impl Consumers {
 
     /// The epochs of a bridge's consumers, by the slots of their sessions.
     pub(crate) fn of_bridge(&self, bridge: u64) -> BTreeMap<u32, u64> {
-        let owners = self.all.iter().filter_map(|(_, consumer)| Some((consumer.session, consumer.attach.owner?)));
-        owners.filter(|(_, owner)| owner.bridge == bridge).map(|(session, owner)| (session, owner.epoch)).collect()
+        let holders = self.all.iter().filter_map(|(_, consumer)| Some((consumer.session, consumer.attach.holder?)));
+        holders.filter(|(_, holder)| holder.bridge == bridge).map(|(session, holder)| (session, holder.epoch)).collect()
     }
 
     /// Whether any counted consumer is not a bridge's.
     pub(crate) fn has_client(&self) -> bool {
-        self.all.iter().any(|(_, consumer)| consumer.is_counted() && consumer.attach.owner.is_none())
+        self.all.iter().any(|(_, consumer)| consumer.is_counted() && consumer.attach.holder.is_none())
     }
 
     /// Whether any consumer has credit.

@@ -11,8 +11,8 @@ use super::{Arrival, Base, Effect, LogRef, MessageMachine, Session, backup, comm
 pub(crate) fn close(machine: &mut impl MessageMachine, index: u64, payload: &[u8]) {
     machine.base_mut().live_entries.close();
     machine.close_entry(index, payload);
-    if !machine.base().cuts.is_empty() || !machine.base().cut_changes.is_empty() {
-        backup::change_cuts(machine, index);
+    if !machine.base().backups.is_empty() || !machine.base().backup_changes.is_empty() {
+        backup::change_backups(machine, index);
     }
     let balance = machine.balance();
     assert!(balance.adds_up(), "an entry neither loses nor duplicates a message: {balance:?}");
@@ -194,7 +194,7 @@ fn apply_system(machine: &mut impl MessageMachine, command: Command<'_>, out: &m
         Command::Delete(_) => commands::end(machine, out),
         Command::EntriesLost(entries) => loss::remove_lost(machine, &entries, None, out),
         Command::PartsLost(index, holes) => loss::remove_parts(machine, index, &holes, out),
-        Command::ChangeCut(change) => machine.base_mut().cut_changes.push(change),
+        Command::ChangeBackup(change) => machine.base_mut().backup_changes.push(change),
         Command::Configure(configure) => configure::apply(machine, &configure),
         command => return machine.apply_system(command, out),
     }

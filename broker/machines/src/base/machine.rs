@@ -78,16 +78,16 @@ pub trait MessageMachine: Rules {
         self.base().consumers.demand().saturating_sub(self.backlog())
     }
 
-    /// Whether the log entry at `index` holds a message that is still in the queue, or in a cut.
+    /// Whether the log entry at `index` holds a message that is still in the queue, or in a backup snapshot.
     #[inline]
     fn is_live(&self, index: u64) -> bool {
-        self.holds(index) || self.base().is_in_cut(index)
+        self.holds(index) || self.base().is_in_backup(index)
     }
 
-    /// The indexes of the log entries that hold a message of the queue or of a cut, ascending.
+    /// The indexes of the log entries that hold a message of the queue or of a backup snapshot, ascending.
     fn live(&self) -> Vec<Range<u64>> {
         let mut ranges = self.held();
-        ranges.extend(self.base().cuts.values().flat_map(|cut| cut.queue.held()));
+        ranges.extend(self.base().backups.values().flat_map(|snapshot| snapshot.queue.held()));
         ranges.sort_by_key(|range| range.start);
         joined(ranges.into_iter())
     }
@@ -98,12 +98,12 @@ pub trait MessageMachine: Rules {
         self.base_mut().take_freed(out);
     }
 
-    /// Whether the queue or a cut has a message in these `holes` of the entry at `index`. Looks at all messages.
+    /// Whether the queue or a backup snapshot has a message in these `holes` of the entry at `index`. Looks at all messages.
     fn has_messages_in(&self, index: u64, holes: &[Range<usize>]) -> bool {
         let mut letters = self.base().dead_letters(0).map(|(_, letter)| letter.log_ref);
         self.has_own_messages_in(index, holes)
             || letters.any(|at| at.index == index && is_in_hole(holes, at.range()))
-            || self.base().cuts.values().any(|cut| cut.queue.has_messages_in(index, holes))
+            || self.base().backups.values().any(|snapshot| snapshot.queue.has_messages_in(index, holes))
     }
 
     /// The current counts.

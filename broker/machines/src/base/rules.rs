@@ -9,7 +9,7 @@ use warren_proto::machine::Meta;
 use warren_proto::queue;
 use warren_proto::record::{Command, NumberRange, Outcome, SessionId, Speculation, Stored, is_in_hole};
 
-use super::backup::CutReader;
+use super::backup::BackupReader;
 use super::snapshot::{self, Positions, Reader, Writer};
 use super::{AnyMachine, Base, Config, Details, Effect, Listed, LogRef, Stats, joined};
 
@@ -273,17 +273,17 @@ pub trait Rules: Any + Debug + Send {
     }
 
     /// A copy of the messages on this base, for a backup.
-    fn open_cut(&self, base: Base) -> AnyMachine;
+    fn open_backup(&self, base: Base) -> AnyMachine;
 
     /// Completes such a copy.
-    fn close_cut(&self, cut: &mut AnyMachine) {}
+    fn close_backup(&self, snapshot: &mut AnyMachine) {}
 
     /// Of such a copy: how many messages it has other than dead letters.
-    fn cut_len(&self) -> u64 {
+    fn backup_len(&self) -> u64 {
         let contents = self.contents();
         contents.ready + contents.delayed
     }
 
     /// Of such a copy: a reader at its start.
-    fn read_cut(&self) -> Box<dyn CutReader>;
+    fn read_backup(&self) -> Box<dyn BackupReader>;
 }

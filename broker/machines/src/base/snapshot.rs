@@ -2,7 +2,7 @@
 //! produce the same bytes. Chunks end at arbitrary bytes.
 //!
 //! ```text
-//! snapshot = format state (backup opened is_closed state)*     the queue, then the cuts of backups
+//! snapshot = format state (backup opened is_closed state)*     the queue, then the snapshots of backups
 //! state    = header sessions consumers rules rotation          see the functions that write them
 //! ```
 //!
@@ -25,7 +25,7 @@ use warren_proto::queue::{Attach, Configure};
 use warren_proto::record::{NumberRange, SessionId};
 use warren_proto::version;
 
-use super::backup::Cut;
+use super::backup::BackupSnapshot;
 use super::consumers::Consumer;
 use super::live_entries::LiveEntries;
 use super::{Base, Config, ENDED_SESSIONS_MAX, MessageMachine, Rules, Session};
@@ -102,10 +102,10 @@ pub(crate) fn write(machine: &(impl Rules + ?Sized)) -> Vec<Bytes> {
     let mut out = Writer(postcard::Serializer { output: ser_flavors::AllocVec::new() });
     out.put(FORMAT);
     write_state(machine, &mut out);
-    out.put(machine.base().cuts.len());
-    for (backup, cut) in &machine.base().cuts {
-        out.put((backup, cut.opened, cut.is_closed));
-        write_state(&*cut.queue, &mut out);
+    out.put(machine.base().backups.len());
+    for (backup, snapshot) in &machine.base().backups {
+        out.put((backup, snapshot.opened, snapshot.is_closed));
+        write_state(&*snapshot.queue, &mut out);
     }
     let whole = Bytes::from(out.0.output.finalize().expect("it writes to memory").into_boxed_slice());
     whole.chunks(CHUNK_LEN_MAX).map(|chunk| whole.slice_ref(chunk)).collect()
@@ -132,7 +132,7 @@ fn read_all<M: MessageMachine>(machine: &mut M, mut input: Reader<'_>) -> Result
         let (backup, opened, is_closed) = input.take()?;
         let mut queue = Box::new(M::new(machine.base().declared.clone()));
         read_state(&mut *queue, &mut input)?;
-        machine.base_mut().cuts.insert(backup, Cut { opened, is_closed, queue });
+        machine.base_mut().backups.insert(backup, BackupSnapshot { opened, is_closed, queue });
     }
     ensure(input.0.finalize()?.is_empty(), "end")
 }

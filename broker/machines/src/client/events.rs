@@ -139,7 +139,7 @@ impl QueueClient {
             let PendingRequest { channel, get, .. } = self.requests[at];
             self.requests.remove(at);
             if let Some(get) = get.filter(|get| delivery.is_early && get.peek_position == 0) {
-                self.claim(delivery, get.no_ack, now_ms);
+                self.add_receipt(delivery, get.no_ack, now_ms);
             }
             self.progress_ms = now_ms;
             let ready = events.replies.iter().find_map(|(seq, reply)| match &reply.kind {
@@ -169,7 +169,7 @@ impl QueueClient {
             consumer_state.next += 1;
             self.delivered_ms = now_ms;
             if delivery.is_early {
-                self.claim(delivery, false, now_ms);
+                self.add_receipt(delivery, false, now_ms);
                 self.end_drain_early(delivery);
             }
             return Accepted::Deliver;

@@ -12,7 +12,7 @@ use super::limits::Limits;
 use super::objects::{Node, NodeIncarnation, Placement, Resource, User, Vhost};
 use super::permission::Permission;
 use super::policy::Policy;
-use super::{Catalog, Effect, Kind, Outcome, Refusal, checks, claims, codec, moves, nodes};
+use super::{Catalog, Effect, Kind, Outcome, Refusal, bridge_leases, checks, codec, moves, nodes};
 
 /// An id is the entry's index followed by a counter of this many bits.
 const ID_BITS: u32 = 16;
@@ -298,7 +298,7 @@ fn perform_allowed(mut edit: Edit<'_>, change: Change) -> Result<Outcome, Refusa
             edit.catalog.space(&vhost)?;
             edit.remove_topic_permission(user, vhost, exchange);
         }
-        Change::Claim { bridge, epoch, step } => claims::apply(&mut edit, bridge, epoch, step),
+        Change::BridgeLease { bridge, epoch, step } => bridge_leases::apply(&mut edit, bridge, epoch, step),
         Change::SetParameter(mut parameter) => {
             edit.catalog.check_parameter(&parameter)?;
             if !(parameter.vhost.is_empty() && parameter.component.is_empty()) {

@@ -6,13 +6,13 @@ use warren_model::types::Table;
 use warren_proto::record::SessionId;
 use warren_proto::{GroupId, NodeId, version};
 
-use super::claims::{Checkpoint, ClaimStep};
+use super::bridge_leases::{Checkpoint, LeaseStep};
 use super::filters::ChangeFilters;
 use super::limits::Limits;
 use super::migration::Migration;
 use super::objects::{Destination, NodeIncarnation, Placement, Wish};
 use super::policy::SetPolicy;
-use crate::auth::{PasswordHash, Setter};
+use crate::auth::{Owner, PasswordHash};
 
 /// A change of the metadata. Proposed anywhere, applied everywhere.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -197,11 +197,11 @@ pub enum Change {
         component: String,
         name: String,
     },
-    /// Does nothing unless the claim of the bridge with this number still has this epoch.
-    Claim {
+    /// Does nothing unless the lease of the bridge with this number still has this epoch.
+    BridgeLease {
         bridge: u64,
         epoch: u64,
-        step: ClaimStep,
+        step: LeaseStep,
     },
     /// Replaces the record of the same revision (0: there is none). Creates the vhost if it is missing, so that no client
     /// finds it without the record.
@@ -240,7 +240,7 @@ impl Change {
                 | Self::Bind(_)
                 | Self::Unbind(_)
                 | Self::ChangeFilters(_)
-                | Self::Claim { .. }
+                | Self::BridgeLease { .. }
                 | Self::SessionEnded { .. }
         )
     }
@@ -293,7 +293,7 @@ impl Change {
             | Self::ClearTopicPermission { .. }
             | Self::SetParameter(_)
             | Self::ClearParameter { .. }
-            | Self::Claim { .. }
+            | Self::BridgeLease { .. }
             | Self::SetMigration { .. }
             | Self::NoOp => version::FIRST,
             Self::Migrate { change, .. } => change.since(),
@@ -376,7 +376,7 @@ pub struct Parameter {
     pub value: String,
     /// For a shovel or an upstream: the user whose permissions limit its ends in this cluster; `None`: no limits.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub user: Option<Setter>,
+    pub user: Option<Owner>,
     /// For a shovel or an upstream: it comes from a backup, and does not run until it is restarted or set again.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_stopped: bool,

@@ -10,8 +10,8 @@ use warren_model::name::{QueueName, VhostName};
 use warren_proto::machine::RestoreError;
 use warren_proto::{GroupId, NodeId, version};
 
+use super::bridge_leases::BridgeLease;
 use super::change::{Bind, DeclareExchange, DeclareQueue, Parameter, SetPermissions, SetTopicPermission};
-use super::claims::Claim;
 use super::edit::Edit;
 use super::filters::ChangeFilters;
 use super::objects::{Exchange, Forgotten, Node, Placement, Queue, RevokedTokens, User, Vhost};
@@ -54,7 +54,7 @@ enum Row {
     Permissions(SetPermissions),
     TopicPermission(SetTopicPermission),
     Parameter(Parameter),
-    Claim(u64, Claim),
+    BridgeLease(u64, BridgeLease),
     Policy(SetPolicy),
     Exchange {
         id: u64,
@@ -201,8 +201,8 @@ fn write_settings(catalog: &Catalog, out: &mut Writer) {
             }));
         }
     }
-    for (bridge, claim) in catalog.claims() {
-        out.push(Row::Claim(bridge, claim));
+    for (bridge, lease) in catalog.bridge_leases() {
+        out.push(Row::BridgeLease(bridge, lease));
     }
     for parameter in catalog.parameters.values() {
         out.push(Row::Parameter(Parameter::clone(parameter)));
@@ -310,7 +310,7 @@ fn read_row(catalog: &mut Catalog, row: Row) -> Result<(), Error> {
             edit.put_permission(set.user, set.vhost, permission);
         }
         Row::TopicPermission(set) => edit.put_topic_permission(set),
-        Row::Claim(bridge, claim) => drop(edit.catalog.claims.insert(bridge, claim)),
+        Row::BridgeLease(bridge, lease) => drop(edit.catalog.bridge_leases.insert(bridge, lease)),
         Row::Parameter(parameter) => {
             edit.catalog.parameters.insert(parameter.key(), parameter.into());
         }

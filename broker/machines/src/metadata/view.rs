@@ -28,7 +28,7 @@ use super::permission::{Permission, TopicPermissions};
 use super::policy::{EffectivePolicies, Policy};
 use super::refusal::Refusal;
 use super::requests::Requests;
-use super::{Claim, Effect, Parameter};
+use super::{BridgeLease, Effect, Parameter};
 use crate::auth::LoginAttempt;
 
 /// Why a message cannot be routed.
@@ -199,7 +199,7 @@ pub struct Catalog {
     pub(super) topics: OrdMap<(UserName, VhostName), Arc<TopicPermissions>>,
     /// The runtime parameters, by vhost, component and name; global parameters have neither vhost nor component.
     pub(super) parameters: OrdMap<(VhostName, String, String), Arc<Parameter>>,
-    pub(super) claims: OrdMap<u64, Claim>,
+    pub(super) bridge_leases: OrdMap<u64, BridgeLease>,
     pub(super) vhosts: OrdMap<VhostName, VhostContents>,
     pub(super) groups: OrdMap<GroupId, Arc<Queue>>,
     /// The filters of each inbox.

@@ -1,4 +1,4 @@
-//! A queue's messages in a backup: see `base/backup.rs`. In a cut, unacked messages are ready.
+//! A queue's messages in a backup: see `base/backup.rs`. In a backup snapshot, unacked messages are ready.
 
 use warren_model::message::deduplication_key;
 use warren_proto::queue::Restore;
@@ -31,14 +31,18 @@ impl QueueMachine {
         queue
     }
 
-    fn open_cuts(&mut self) -> impl Iterator<Item = &mut Self> {
-        self.base.cuts.values_mut().filter(|cut| !cut.is_closed).map(|cut| cut.queue.expect_mut())
+    fn open_backups(&mut self) -> impl Iterator<Item = &mut Self> {
+        self.base
+            .backups
+            .values_mut()
+            .filter(|snapshot| !snapshot.is_closed)
+            .map(|snapshot| snapshot.queue.expect_mut())
     }
 
-    /// Adds a message that has arrived in the queue to the open cuts.
+    /// Adds a message that has arrived in the queue to the open snapshots.
     #[cold]
-    pub(super) fn add_to_cuts(&mut self, log_ref: LogRef, priority: Option<u8>, expires_ms: u64) {
-        for queue in self.open_cuts() {
+    pub(super) fn add_to_backups(&mut self, log_ref: LogRef, priority: Option<u8>, expires_ms: u64) {
+        for queue in self.open_backups() {
             let seq = queue.ready.push(log_ref, priority);
             queue.attribute_index.add(seq, Attributes { expires_ms, ..Attributes::default() });
             queue.base.live_entries.restore(log_ref.index, 1);
@@ -46,19 +50,19 @@ impl QueueMachine {
     }
 
     /// The same for a message that has become this dead letter on its arrival.
-    pub(super) fn add_dead_letter_to_cuts(&mut self, number: u64) {
+    pub(super) fn add_dead_letter_to_backups(&mut self, number: u64) {
         let Some((letter, route)) =
             self.base.dead_letters.get(number).map(|(letter, route)| (letter.clone(), route.clone()))
         else {
             return;
         };
-        for queue in self.open_cuts() {
+        for queue in self.open_backups() {
             queue.base.dead_letters.push(letter.clone(), route.clone());
             queue.base.live_entries.restore(letter.log_ref.index, 1);
         }
     }
 
-    /// The ready messages of a cut, with the delayed ones at their original positions.
+    /// The ready messages of a snapshot, with the delayed ones at their original positions.
     pub(super) fn saved_messages(&self) -> impl Iterator<Item = Saved> + use<> {
         let (mut messages, delayed) = (self.ready.clone(), self.delayed.clone());
         let attributes = self.attribute_index.lookup_copy();
@@ -113,6 +117,6 @@ impl QueueMachine {
             self.ready.requeue(seq, message);
             self.attribute_index.mark_ready(seq);
         }
-        self.add_to_cuts(log_ref, priority, attributes.expires_ms);
+        self.add_to_backups(log_ref, priority, attributes.expires_ms);
     }
 }

@@ -6,20 +6,20 @@
 //! ```text
 //!   queue                                          session
 //!   first entry of a new term ──── Handover ─────▶ accepts no more early deliveries of earlier leaders
-//!   ready ▶ unacked           ◀─── Claims ──────── (sent with its other commands, as always)
+//!   ready ▶ unacked           ◀─── EarlyReceipts ─ (sent with its other commands, as always)
 //!   the last answer ends it   ◀─── Fenced ────────
 //! ```
 //!
 //! Until the handover ends, no message is delivered, expires or is dropped for a length limit. Publishes and
-//! settlements go on. What nobody has claimed then stays in its place, and counts as no failed delivery. It is marked as
+//! settlements go on. What has no receipt then stays in its place, and counts as no failed delivery. It is marked as
 //! redelivered if a session has ended or not answered, since that one may have got it.
 //!
-//! A session that has not answered gets nothing until it does. Its late claims only advance its delivery numbers.
+//! A session that has not answered gets nothing until it does. Its late receipts only advance its delivery numbers.
 //!
 //! If the previous leader has *speculated*, the publishes of delivered messages may be lost too:
 //! - The numbers that those messages may have had are skipped, so a settlement never means another message.
-//! - A claim for such a number makes an *orphan*. It takes up its consumer's prefetch limit, and any settlement removes it.
-//! - If there is such a claim, or a session has not answered, the publishes that sessions send again are marked as
+//! - A receipt for such a number makes an *orphan*. It takes up its consumer's prefetch limit, and any settlement removes it.
+//! - If there is such a receipt, or a session has not answered, the publishes that sessions send again are marked as
 //!   redelivered.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -41,13 +41,13 @@ pub(super) const LEASE_MAX: u32 = 8_192;
 pub(super) struct Handover {
     /// The sessions that have neither answered nor ended.
     pub(super) awaited: BTreeSet<SessionId>,
-    /// The numbers of the messages that may have been delivered early, each with whether a session has claimed it.
+    /// The numbers of the messages that may have been delivered early, each with whether a session has sent a receipt for it.
     pub(super) leased: BTreeMap<u64, bool>,
     /// The numbers that lost publishes may have had.
     pub(super) skipped: Vec<Range<u64>>,
-    /// Whether a session has ended without an answer, or has claimed a message whose publish is lost.
+    /// Whether a session has ended without an answer, or has sent a receipt for a message whose publish is lost.
     pub(super) is_in_doubt: bool,
-    /// Whether the queue was purged. The leased messages that nobody claims are then removed at the end.
+    /// Whether the queue was purged. The leased messages without a receipt are then removed at the end.
     pub(super) is_purged: bool,
 }
 
@@ -100,20 +100,25 @@ impl QueueMachine {
         self.repeat_notices(out);
     }
 
-    /// Records the claimed deliveries that the log does not have. Without a change of leader, it has them all.
-    pub(super) fn claim(&mut self, slot: u32, claims: &[queue::Claim]) {
+    /// Records the deliveries with a receipt that the log does not have. Without a change of leader, it has them all.
+    pub(super) fn accept_receipts(&mut self, slot: u32, receipts: &[queue::EarlyReceipt]) {
         if self.receivers[slot].unfenced_term == 0 {
             return;
         }
-        for claim in claims {
-            for nth in 0..u64::from(claim.len) {
-                self.claim_one(slot, claim, claim.delivery.saturating_add(nth), claim.message.saturating_add(nth));
+        for receipt in receipts {
+            for nth in 0..u64::from(receipt.len) {
+                self.accept_receipt(
+                    slot,
+                    receipt,
+                    receipt.delivery.saturating_add(nth),
+                    receipt.message.saturating_add(nth),
+                );
             }
         }
     }
 
-    fn claim_one(&mut self, slot: u32, claim: &queue::Claim, delivery: u64, seq: u64) {
-        let consumer = self.base.sessions[slot].consumers.get(&claim.consumer).copied();
+    fn accept_receipt(&mut self, slot: u32, receipt: &queue::EarlyReceipt, delivery: u64, seq: u64) {
+        let consumer = self.base.sessions[slot].consumers.get(&receipt.consumer).copied();
         if let Some(consumer) = consumer {
             let consumer = self.base.consumers.get_mut(consumer);
             if delivery <= consumer.last_id {
@@ -121,7 +126,7 @@ impl QueueMachine {
             }
             consumer.last_id = delivery;
         }
-        let Some(message) = self.take_claimed(seq, claim.acquired) else {
+        let Some(message) = self.take_leased(seq, receipt.acquired) else {
             return;
         };
         if let Some(consumer) = consumer {
@@ -131,25 +136,25 @@ impl QueueMachine {
         } else {
             // If the consumer was cancelled before the delivery arrived, its session holds the message as if it had got
             // it with a basic.get that has no sequence number.
-            let get_seq = if claim.consumer == 0 { delivery } else { 0 };
-            self.delivered_to_get(seq, Unacked::new(message, slot, Unacked::GET, get_seq), claim.is_settled);
+            let get_seq = if receipt.consumer == 0 { delivery } else { 0 };
+            self.delivered_to_get(seq, Unacked::new(message, slot, Unacked::GET, get_seq), receipt.is_settled);
         }
     }
 
-    /// Takes a leased message from the ready ones, unless the claim is for an earlier delivery of it. Returns an orphan
+    /// Takes a leased message from the ready ones, unless the receipt is for an earlier delivery of it. Returns an orphan
     /// if the publish is lost.
-    fn take_claimed(&mut self, seq: u64, acquired: u32) -> Option<Message> {
+    fn take_leased(&mut self, seq: u64, acquired: u32) -> Option<Message> {
         let handover = self.handover.as_mut()?;
         if handover.skipped.iter().any(|numbers| numbers.contains(&seq)) && self.unacked.get(seq).is_none() {
             handover.is_in_doubt = true;
             self.base.totals.published += 1;
             return Some(Message::default());
         }
-        let is_claimed = handover.leased.get_mut(&seq)?;
-        if *is_claimed || self.ready.get(seq)?.acquired != acquired {
+        let has_receipt = handover.leased.get_mut(&seq)?;
+        if *has_receipt || self.ready.get(seq)?.acquired != acquired {
             return None;
         }
-        *is_claimed = true;
+        *has_receipt = true;
         self.ready.remove(seq)
     }
 
@@ -191,11 +196,11 @@ impl QueueMachine {
         if is_unknown && !handover.skipped.is_empty() {
             self.doubted_term = self.base.term;
         }
-        // The priority of the nearest later message that was claimed.
+        // The priority of the nearest later message with a receipt.
         let mut overtaken = None;
-        for (&seq, &is_claimed) in handover.leased.iter().rev() {
+        for (&seq, &has_receipt) in handover.leased.iter().rev() {
             let priority = Some(self.ready.priority(seq));
-            if is_claimed {
+            if has_receipt {
                 overtaken = priority;
             } else if let Some(mut message) = self.ready.remove(seq) {
                 self.receipts.iter_mut().filter(|_| is_unknown).for_each(|it| _ = it.returned.insert(seq));
@@ -213,8 +218,8 @@ impl QueueMachine {
             }
         }
         if !handover.leased.is_empty() {
-            // The connection of a client that resumes its deliveries must not get a message twice, so one that may have unclaimed messages has to end.
-            let resumed = self.base.consumers.of_bridge(queue::BridgeOwner::CLIENT).into_keys();
+            // The connection of a client that resumes its deliveries must not get a message twice, so one that may have messages without a receipt has to end.
+            let resumed = self.base.consumers.of_bridge(queue::LeaseHolder::CLIENT).into_keys();
             disconnect(self, resumed.filter(|slot| self.receivers[*slot].unfenced_term > 0).collect(), out);
         }
         self.expire();
@@ -222,14 +227,14 @@ impl QueueMachine {
         self.enforce_limits();
     }
 
-    /// Takes the unclaimed leased messages from the ready ones: a purge must spare them, as a client may hold them. Also
+    /// Takes the leased messages without a receipt from the ready ones: a purge must spare them, as a client may hold them. Also
     /// returns how many of them the purge reports as removed.
     pub(super) fn take_leased_for_purge(&mut self) -> (Vec<(u64, Message)>, u64) {
         let Some(handover) = &mut self.handover else {
             return (Vec::new(), 0);
         };
-        let unclaimed = handover.leased.iter().filter(|(_, is_claimed)| !**is_claimed);
-        let leased: Vec<_> = unclaimed.filter_map(|(seq, _)| Some((*seq, self.ready.remove(*seq)?))).collect();
+        let unheld = handover.leased.iter().filter(|(_, has_receipt)| !**has_receipt);
+        let leased: Vec<_> = unheld.filter_map(|(seq, _)| Some((*seq, self.ready.remove(*seq)?))).collect();
         let was_purged = std::mem::replace(&mut handover.is_purged, true);
         let count = if was_purged { 0 } else { leased.len() as u64 };
         (leased, count)

@@ -93,7 +93,7 @@ impl QueueMachine {
                 self.base.totals.diverted += 1;
                 let number = self.base.dead_letters.next();
                 self.base.exits().dead_letter(log_ref, Reason::MaxLen, 0, None);
-                self.add_dead_letter_to_cuts(number);
+                self.add_dead_letter_to_backups(number);
                 // If its source queue sent it again, each attempt would make another dead letter.
                 if is_dead_letter {
                     self.base.received_origins.record(origin, log_ref.index);
@@ -123,8 +123,8 @@ impl QueueMachine {
             self.attribute_index.add(seq, attributes);
             self.attribute_index.mark_ready(seq);
         }
-        if !self.base.cuts.is_empty() {
-            self.add_to_cuts(log_ref, priority, expires_ms);
+        if !self.base.backups.is_empty() {
+            self.add_to_backups(log_ref, priority, expires_ms);
         }
         true
     }

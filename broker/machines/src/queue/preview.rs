@@ -91,7 +91,7 @@ impl Preview {
     /// are proposed already.
     pub fn new(committed: &QueueMachine) -> Self {
         let mut machine = committed.clone();
-        machine.base.cuts.clear();
+        machine.base.backups.clear();
         Self {
             machine,
             index: 0,
@@ -111,7 +111,7 @@ impl Preview {
     /// The machine treats an entry that has nothing but a tick specially, so that one must be passed here as a whole.
     pub fn open_entry(&mut self, meta: &Meta, batches: &Bytes) {
         self.machine.base.live_entries.close();
-        self.machine.base.cut_changes.clear();
+        self.machine.base.backup_changes.clear();
         self.machine.take_freed(&mut Vec::new());
         (self.index, self.entry_len) = (meta.index, 0);
         self.machine.open_entry(meta, batches, &mut self.effects);

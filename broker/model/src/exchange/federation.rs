@@ -1,4 +1,4 @@
-//! The filter that keeps federated messages from going too far or in a circle, as in RabbitMQ's federation plugin.
+//! The filter that keeps federated messages from going too far or in a cycle, as in RabbitMQ's federation plugin.
 
 use super::{InvalidArguments, Work};
 use crate::types::{Table, Value};

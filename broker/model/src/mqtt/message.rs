@@ -57,7 +57,7 @@ impl Outgoing {
     /// `now_ms` returns the milliseconds since 1970. It is only called for a message that expires.
     pub fn of(content: &Content<'_>, topics: Mapping, now_ms: fn() -> u64) -> Self {
         let Message { stored, annotations, .. } = &content.message;
-        // The queue decides about a message with no time to live: it is delivered at once or never.
+        // The queue decides about a message whose TTL is 0: it is delivered at once or never.
         let left_s = |ttl_ms: u64, received_ms: u64| {
             let waited_ms = if received_ms == 0 { 0 } else { now_ms().saturating_sub(received_ms) };
             u32::try_from(ttl_ms.max(1_000).saturating_sub(waited_ms).div_ceil(1_000)).unwrap_or(u32::MAX)

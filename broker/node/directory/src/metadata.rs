@@ -39,7 +39,7 @@ pub struct Submit {
     pub shared: Option<Shared>,
 }
 
-/// The declarations that each client of a protocol asks for until they are made, so that a crowd would repeat them for every device.
+/// The declarations that each client of a protocol asks for until they are made, so that a fleet would repeat them for every device.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Shared {
     Store(VhostName, QueueName),

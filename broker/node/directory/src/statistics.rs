@@ -24,22 +24,20 @@ use warren_proto::record::SessionId;
 
 use self::clients::Clients;
 pub use self::clients::{LoginSource, ProtocolTotals};
-pub use self::figures::*;
 use self::history::TimeSeries;
 pub use self::history::{Clock, Reading, Span, Spans};
 pub use self::items::{Item, Items};
+pub use self::metrics::*;
 use self::queues::Queues;
-pub use self::queues::Reporter;
-pub use self::queues::{QueueReport, Turnover};
-pub use self::rows::{ExchangeFigures, QueueFigures, RowKind, Sums};
-pub use self::session::{ChannelTally, RoutingOutcome, SessionTally};
-pub use self::session::{SIZES, SessionReport};
+pub use self::queues::{QueueReport, Reporter, Turnover};
+pub use self::rows::{ExchangeMetrics, QueueMetrics, RowKind, Sums};
+pub use self::session::{ChannelTally, RoutingOutcome, SIZES, SessionReport, SessionTally};
 use crate::alarms::Alarms;
 
 mod clients;
-mod figures;
 mod history;
 mod items;
+mod metrics;
 mod queues;
 mod rows;
 mod session;

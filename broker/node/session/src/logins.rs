@@ -11,7 +11,7 @@ use futures_util::StreamExt as _;
 use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
 use warren_machines::auth::BackendKind::{Internal, OAuth2};
-use warren_machines::auth::{BackendKind, BackendPair, Claim, Denial, Principal, Question, Rights, is_token};
+use warren_machines::auth::{BackendKind, BackendPair, Credentials, Denial, Principal, Question, Rights, is_token};
 use warren_machines::metadata::{Catalog, View};
 
 pub use self::gate::{Caching, Gate};
@@ -29,12 +29,20 @@ pub(crate) const PATIENCE: Duration = Duration::from_secs(1);
 /// A backend other than the user table. Its [`Gate`] bounds, shares, caches and counts the calls, and runs them on a
 /// thread that serves no client. A call is dropped when its time is up.
 pub trait Backend: Send + Sync + 'static {
-    /// Checks the claim. The answer must not depend on the client's address, because it is cached without that.
-    fn authenticate<'a>(&'a self, claim: &'a Claim, trace: &'a Trace) -> BoxFuture<'a, Result<Principal, Denial>>;
+    /// Checks the credentials. The answer must not depend on the client's address, because it is cached without that.
+    fn authenticate<'a>(
+        &'a self,
+        credentials: &'a Credentials,
+        trace: &'a Trace,
+    ) -> BoxFuture<'a, Result<Principal, Denial>>;
 
     /// Finds the tags and rights of a user whom another backend has authenticated.
-    fn authorize<'a>(&'a self, claim: &'a Claim, trace: &'a Trace) -> BoxFuture<'a, Result<Principal, Denial>> {
-        self.authenticate(claim, trace)
+    fn authorize<'a>(
+        &'a self,
+        credentials: &'a Credentials,
+        trace: &'a Trace,
+    ) -> BoxFuture<'a, Result<Principal, Denial>> {
+        self.authenticate(credentials, trace)
     }
 
     /// Answers for a principal to whom it has given [`Rights::Remote`].
@@ -95,27 +103,32 @@ impl Default for Logins {
 }
 
 impl Logins {
-    pub fn chain_for(&self, claim: &Claim) -> &[BackendPair] {
-        if claim.is_http { &self.http_chain } else { &self.chain }
+    pub fn chain_for(&self, credentials: &Credentials) -> &[BackendPair] {
+        if credentials.is_http { &self.http_chain } else { &self.chain }
     }
 
-    /// The principal, if the user table is first in the chain and accepts the claim without a wait. Otherwise
+    /// The principal, if the user table is first in the chain and accepts the credentials without a wait. Otherwise
     /// [`Logins::log_in`] decides.
-    pub fn known(&self, catalog: &Catalog, claim: &Claim) -> Option<Principal> {
-        let user = catalog.user(&claim.user).filter(|_| self.chain_for(claim).first() == Some(&Internal.into()))?;
-        let attempt = claim.password.as_ref().map(|given| catalog.login_attempt(claim.peer, &claim.user, &given.0));
+    pub fn known(&self, catalog: &Catalog, credentials: &Credentials) -> Option<Principal> {
+        let user = catalog
+            .user(&credentials.user)
+            .filter(|_| self.chain_for(credentials).first() == Some(&Internal.into()))?;
+        let attempt = credentials
+            .password
+            .as_ref()
+            .map(|given| catalog.login_attempt(credentials.peer, &credentials.user, &given.0));
         attempt.is_none_or(|attempt| self.passwords.is_known(&attempt)).then(|| Principal::local(user.name.clone()))
     }
 
     /// Tries the chain. The error has each backend's reason, for the log. The caller checks `loopback_users`.
-    pub async fn log_in(&self, view: &View, claim: &Claim) -> Result<Principal, String> {
-        let mut chain = self.chain_for(claim).to_vec();
+    pub async fn log_in(&self, view: &View, credentials: &Credentials) -> Result<Principal, String> {
+        let mut chain = self.chain_for(credentials).to_vec();
         let is_alone = chain == [Internal.into()];
         // The user table slows down those whom it refuses, so it comes last for the users of other backends.
-        let has_password = view.user(&claim.user).is_some_and(|user| user.password.is_some());
-        let is_token = claim.password.as_ref().is_some_and(|given| is_token(&given.0))
+        let has_password = view.user(&credentials.user).is_some_and(|user| user.password.is_some());
+        let is_token = credentials.password.as_ref().is_some_and(|given| is_token(&given.0))
             && chain.iter().any(|pair| pair.authn == OAuth2);
-        if claim.password.is_some() && (is_token || !has_password) {
+        if credentials.password.is_some() && (is_token || !has_password) {
             chain.retain(|pair| pair.authn != Internal || has_password || !is_token);
             chain.sort_by_key(|pair| pair.authn == Internal);
         }
@@ -123,7 +136,7 @@ impl Logins {
         let (mut running, mut reasons) = (FuturesUnordered::new(), Vec::new());
         loop {
             let next = chain.next();
-            running.extend(next.map(|pair| self.try_pair(view, pair, claim, trace)));
+            running.extend(next.map(|pair| self.try_pair(view, pair, credentials, trace)));
             // A local password goes to no server just because its hash is slow, nor a token because its key is new.
             let may_overtake = next.is_some_and(|pair| pair != Internal.into() && pair.authn != OAuth2);
             let patience = if may_overtake { PATIENCE } else { Duration::MAX };
@@ -137,18 +150,19 @@ impl Logins {
         }
     }
 
-    /// Tries one entry of the chain. The error names the backend that has not accepted the claim.
+    /// Tries one entry of the chain. The error names the backend that has not accepted the credentials.
     pub async fn try_pair(
         &self,
         view: &View,
         BackendPair { authn, authz }: BackendPair,
-        claim: &Claim,
+        credentials: &Credentials,
         trace: &Trace,
     ) -> Result<Principal, (BackendKind, Denial)> {
-        let mut principal = self.call(view, authn, claim, false, trace).await.map_err(|denial| (authn, denial))?;
-        if authn == BackendKind::Ldap && self.chain_for(claim).contains(&BackendPair { authn, authz: Internal }) {
+        let mut principal =
+            self.call(view, authn, credentials, false, trace).await.map_err(|denial| (authn, denial))?;
+        if authn == BackendKind::Ldap && self.chain_for(credentials).contains(&BackendPair { authn, authz: Internal }) {
             // Another spelling would give the user another account, or the rights of a later entry of the chain.
-            let is_twin = |name: &str| name != claim.user && is_same_in_directory(name, &claim.user);
+            let is_twin = |name: &str| name != credentials.user && is_same_in_directory(name, &credentials.user);
             if let Some(twin) = view.catalog().users().find(|user| is_twin(&user.name)) {
                 let reason = format!("the user table has '{}', which LDAP takes for the same name", twin.name);
                 return Err((authz, Denial::Refused(reason)));
@@ -156,8 +170,9 @@ impl Logins {
         }
         if authz != authn {
             trace.note(|| format!("{} says that this is '{}'", authn.name(), principal.name));
-            let claim = Claim { user: principal.name.to_string(), ..claim.clone() };
-            let mut second = self.call(view, authz, &claim, true, trace).await.map_err(|denial| (authz, denial))?;
+            let credentials = Credentials { user: principal.name.to_string(), ..credentials.clone() };
+            let mut second =
+                self.call(view, authz, &credentials, true, trace).await.map_err(|denial| (authz, denial))?;
             second.external_tags.retain(|tag| !principal.external_tags.contains(tag));
             principal.external_tags.extend(second.external_tags);
             principal.expires_ms = principal.expires_ms.into_iter().chain(second.expires_ms).min();
@@ -170,26 +185,26 @@ impl Logins {
         &self,
         view: &View,
         backend: BackendKind,
-        claim: &Claim,
+        credentials: &Credentials,
         is_proven: bool,
         trace: &Trace,
     ) -> Result<Principal, Denial> {
         if backend != Internal {
-            return self.gate(backend)?.log_in(claim, is_proven, trace).await;
+            return self.gate(backend)?.log_in(credentials, is_proven, trace).await;
         }
-        trace.note(|| match view.user(&claim.user) {
+        trace.note(|| match view.user(&credentials.user) {
             Some(user) if user.password.is_none() => "the user table has this user, without a password".into(),
             Some(_) => "the user table has this user".into(),
             None => "the user table has no such user".into(),
         });
-        if let Some(password) = claim.password.as_ref().filter(|_| !is_proven) {
-            let attempt = view.catalog().login_attempt(claim.peer, &claim.user, &password.0);
+        if let Some(password) = credentials.password.as_ref().filter(|_| !is_proven) {
+            let attempt = view.catalog().login_attempt(credentials.peer, &credentials.user, &password.0);
             self.passwords.expect_users(view.catalog().users().len());
             if !self.passwords.check(attempt).await {
                 return Err(Denial::Refused("invalid credentials".into()));
             }
         }
-        let user = view.user(&claim.user).ok_or_else(|| Denial::Refused("not found".into()))?;
+        let user = view.user(&credentials.user).ok_or_else(|| Denial::Refused("not found".into()))?;
         Ok(Principal::local(user.name.clone()))
     }
 

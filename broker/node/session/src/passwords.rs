@@ -189,7 +189,7 @@ impl Passwords {
         Digests { line, password, from_address: of(&[&line, &password]) }
     }
 
-    /// Makes room for the passwords of so many users, so that a crowd of devices that returns needs no slow hashes.
+    /// Makes room for the passwords of so many users, so that a fleet of devices that returns needs no slow hashes.
     pub fn expect_users(&self, count: usize) {
         self.state().right.extra = count;
     }

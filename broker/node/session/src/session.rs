@@ -36,7 +36,7 @@ use rand::rngs::StdRng;
 use rustc_hash::FxHashMap;
 use warren_directory::direct_reply::{Registry, RegistryHandle, Reply, Token};
 use warren_directory::statistics::SessionTally;
-use warren_machines::auth::{BackendPair, Claim, Principal, Rights};
+use warren_machines::auth::{BackendPair, Credentials, Principal, Rights};
 pub use warren_machines::client::NackCause;
 use warren_machines::client::{ChannelId, QueueNotice, RequestKind};
 use warren_machines::metadata::{Catalog, Change, Queue, View};
@@ -61,7 +61,7 @@ pub use self::memory::Buffered;
 pub use self::opening::Greeting;
 use self::operation::{DONE, Operation, Progress, Step};
 pub use self::protocol::{Drive, Name, Offer, Protocol};
-pub use self::queues::{BatchSender, OutputBacklog, Queues};
+pub use self::queues::{BatchSender, Leaders, OutputBacklog, Queues};
 use self::replies::RepliesInTransit;
 pub use self::request::{Answer, Request};
 use self::routes::Routes;
@@ -85,7 +85,6 @@ mod history;
 pub mod hold;
 pub mod host;
 mod io;
-pub mod leaders;
 mod ledger;
 pub mod life;
 pub mod limits;
@@ -156,9 +155,9 @@ pub enum Effect {
     /// the connection (`None`) or this channel is opened.
     CountConnections(Option<ChannelId>),
     /// Find out who the client is, by the chain of backends.
-    LogIn(Box<Claim>),
+    LogIn(Box<Credentials>),
     /// Check a new token, with these backends only.
-    Renew(BackendPair, Box<Claim>),
+    Renew(BackendPair, Box<Credentials>),
     /// Ask the user's backend for a permission in the session's virtual host.
     Ask(Box<Asking>),
     /// Wait until all connections of this node have read what their clients had sent. See [`catch_up`].

@@ -72,7 +72,7 @@ impl Admin {
     }
 
     async fn ask_leaders(&self, ask: Ask, tool: &AdminAnswer) -> Result<(), Failure> {
-        // The cuts keep settled messages on the disks.
+        // The backup snapshots keep settled messages on the disks.
         if ask.step != Step::Release
             && let Some((node, _)) = self.alarms.nodes().iter().find(|(_, alarms)| alarms.disk)
         {

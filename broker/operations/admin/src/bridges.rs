@@ -140,7 +140,7 @@ impl Listed {
         row[format!("upstream_{kind}")] = json!(&*link.remote);
         if self.state() == "running" {
             row["local_connection"] = json!(self.bridge.connection_name());
-            // Monitors read a link's figures from its channel.
+            // Monitors read a link's metrics from its channel.
             row["local_channel"] = json!({
                 "messages_unconfirmed": status.unconfirmed,
                 "message_stats": {"publish": status.forwarded + status.unconfirmed, "confirm": status.forwarded},

@@ -112,7 +112,7 @@ pub fn consumer_fields(consumer: &Consumer) -> (Value, Table) {
     (fields, Table::decode(&Bytes::from(consumer.arguments.clone())).unwrap_or_default())
 }
 
-/// Lets the thread's other tasks run in between, because it may be the metadata's thread and there may be a crowd.
+/// Lets the thread's other tasks run in between, because it may be the metadata's thread and there may be a fleet.
 pub async fn map_in_turns<T, U>(items: Vec<T>, convert: impl Fn(T) -> U) -> Vec<U> {
     let mut converted = Vec::with_capacity(items.len());
     for item in items {

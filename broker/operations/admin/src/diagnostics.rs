@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::json;
 use warren_admin_api::{Request, Rows};
-use warren_directory::statistics::{Figures as _, LoginSource, Logins, RowKind, SIZES, Spans};
+use warren_directory::statistics::{LoginSource, Logins, MetricGroup as _, RowKind, SIZES, Spans};
 
 use super::{Admin, login_row};
 

@@ -235,7 +235,7 @@ impl Admin {
         if groups.is_empty() {
             return;
         }
-        let rows = self.directory.statistics().queue_figures(groups, Spans::default());
+        let rows = self.directory.statistics().queue_metrics(groups, Spans::default());
         let backlogged = rows.iter().filter(|row| row.lengths.now.messages_ready > 0);
         let mut queues = backlogged.filter_map(|row| catalog.queue_by_group(row.group));
         let Some(first) = queues.next() else { return };

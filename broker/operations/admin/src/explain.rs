@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 use warren_admin_api::{Cause, FindingRow, OverruledRow, SettingRow, Severity};
-use warren_directory::statistics::{QueueFigures, RowKind, Spans};
+use warren_directory::statistics::{QueueMetrics, RowKind, Spans};
 use warren_machines::base::{Balance, Losses};
 use warren_machines::metadata::arguments::{Arguments, Overflow};
 use warren_machines::metadata::{Kind, Queue};
@@ -408,7 +408,7 @@ impl Admin {
     async fn diagnostics_of(&self, queue: &Queue) -> QueueDiagnostics {
         let (replicas, counted, partitions) = futures_util::future::join3(
             self.replicas_of(vec![queue.group]),
-            self.statistics::<QueueFigures>(RowKind::Queues(vec![queue.group]), Spans::default()),
+            self.statistics::<QueueMetrics>(RowKind::Queues(vec![queue.group]), Spans::default()),
             self.partitions(),
         )
         .await;
@@ -447,7 +447,7 @@ impl Admin {
         let Some(leader) = leader_of(replicas) else {
             return diagnostics;
         };
-        let rate = |name| counted.iter().map(|(_, figures)| figures.messages.rate(name)).sum::<f64>();
+        let rate = |name| counted.iter().map(|(_, metrics)| metrics.messages.rate(name)).sum::<f64>();
         diagnostics.has_leader = true;
         diagnostics.ready = leader.lengths.messages_ready;
         diagnostics.ready_bytes = leader.gauges.message_bytes_ready;

@@ -56,8 +56,8 @@ impl Admin {
 /// A queue's balance, and its number of messages as the field `length`.
 fn counts(row: &QueueRow<'_>, length: &str) -> Value {
     json!({
-        length: row.figures.as_ref().map(|figures| figures.lengths.now.messages),
-        "balance": row.figures.as_ref().map(|figures| ShownBalance(figures.balance)),
+        length: row.metrics.as_ref().map(|metrics| metrics.lengths.now.messages),
+        "balance": row.metrics.as_ref().map(|metrics| ShownBalance(metrics.balance)),
         "counts_from": row.counts_from(),
     })
 }

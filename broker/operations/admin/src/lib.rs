@@ -379,7 +379,7 @@ impl Admin {
         }
         let mut gathered = vec![(own, self.answer_locally(&question).await)];
         let mut deadline = tokio::time::Instant::now() + NODES_TIMEOUT;
-        // To describe a crowd of connections takes a node longer. That is waited for while the node is heard.
+        // To describe a fleet of connections takes a node longer. That is waited for while the node is heard.
         let mut extensions = if matches!(question, local::Question::Connections { .. }) { EXTENSIONS_MAX } else { 0 };
         let timed_out = TIMED_OUT.try_with(|nodes| nodes.borrow().clone()).unwrap_or_default();
         let mut awaited: BTreeSet<NodeId> = others.into_iter().filter(|node| !timed_out.contains(node)).collect();

@@ -6,7 +6,7 @@ use futures_util::future::join_all;
 use serde_json::{Value, json};
 use warren_admin_api::Request;
 use warren_directory::clock;
-use warren_machines::auth::{Claim, Denial, Password, Principal, Question, Rights, may_connect_from};
+use warren_machines::auth::{Credentials, Denial, Password, Principal, Question, Rights, may_connect_from};
 use warren_machines::metadata::Access::{Configure, Read, Write};
 use warren_machines::metadata::Catalog;
 use warren_session::logins::Trace;
@@ -16,10 +16,10 @@ use super::{Admin, Failure, Rows};
 /// Each virtual host costs a request to the backend's server.
 const VHOSTS_MAX: usize = 50;
 
-fn claim(request: &Request) -> Result<Claim, Failure> {
+fn credentials(request: &Request) -> Result<Credentials, Failure> {
     let peer = request.parse::<Option<IpAddr>>("from")?.unwrap_or(IpAddr::V4(Ipv4Addr::LOCALHOST));
     let password = (!request.is_set("certificate")).then(|| Password(request.name("password").into()));
-    Ok(Claim {
+    Ok(Credentials {
         peer,
         user: request.name("user").to_owned(),
         password,
@@ -68,19 +68,20 @@ fn permissions(principal: &Principal, catalog: &Catalog) -> Vec<String> {
 
 impl Admin {
     pub(super) async fn authenticate_user(&self, request: &Request) -> Rows {
-        let claim = claim(request)?;
-        let wrong = |_| Failure::invalid(format!("Error: failed to authenticate user \"{}\"", claim.user));
-        self.logins.log_in(&self.view, &claim).await.map(|_| Vec::new()).map_err(wrong)
+        let credentials = credentials(request)?;
+        let wrong = |_| Failure::invalid(format!("Error: failed to authenticate user \"{}\"", credentials.user));
+        self.logins.log_in(&self.view, &credentials).await.map(|_| Vec::new()).map_err(wrong)
     }
 
     /// One row with `backends`, and with `user` and `checks` if the login is accepted. No answer comes from the cache.
     pub(super) async fn explain_login(&self, request: &Request) -> Rows {
-        let (claim, trace, mut backends) = (claim(request)?, Trace::recording(), Vec::new());
-        for pair in self.logins.chain_for(&claim) {
-            let outcome = self.logins.try_pair(&self.view, *pair, &claim, &trace).await.map_err(|(_, denial)| denial);
+        let (credentials, trace, mut backends) = (credentials(request)?, Trace::recording(), Vec::new());
+        for pair in self.logins.chain_for(&credentials) {
+            let outcome =
+                self.logins.try_pair(&self.view, *pair, &credentials, &trace).await.map_err(|(_, denial)| denial);
             backends.push(finding(&pair.to_string(), "accepted", outcome.as_ref().map(drop), &trace));
             let Ok(principal) = outcome else { continue };
-            if !may_connect_from(&principal.name, claim.peer, &self.info.loopback_users) {
+            if !may_connect_from(&principal.name, credentials.peer, &self.info.loopback_users) {
                 let denial = Denial::Refused(format!("user '{}' can only connect via localhost", principal.name));
                 backends.push(finding("loopback_users", "", Err(&denial), &trace));
                 break;
@@ -92,7 +93,7 @@ impl Admin {
                 "expires_in_s": principal.expires_ms.map(|at_ms| at_ms.saturating_sub(clock::now_ms()) / 1_000),
                 "permissions": permissions(&principal, &catalog),
             });
-            let checks = self.check_permissions(request, &principal, claim.peer).await?;
+            let checks = self.check_permissions(request, &principal, credentials.peer).await?;
             return Ok(vec![json!({"backends": backends, "user": user, "checks": checks}).to_string()]);
         }
         Ok(vec![json!({"backends": backends}).to_string()])

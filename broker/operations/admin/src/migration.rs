@@ -479,7 +479,7 @@ pub(super) fn refused(text: impl Into<String>) -> Failure {
     Failure::new(Cause::Invalid, text)
 }
 
-/// Makes a listing's figures exact, as far as that changes nothing.
+/// Makes a listing's metrics exact, as far as that changes nothing.
 async fn count(api: &Api, vhost: &str, listing: &mut Listing) -> Result<(), Failure> {
     let mut probe = api.open(vhost).await?;
     listing.count(&mut probe, |queue| setting(queue, "expires").is_none()).await?;

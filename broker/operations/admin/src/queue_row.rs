@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use serde::ser::{Serialize, SerializeMap as _, Serializer};
 use warren_cluster::{GroupId, NodeId};
 use warren_directory::directory::{Consumer, Details, Replica};
-use warren_directory::statistics::{QueueFigures, QueueGauges};
+use warren_directory::statistics::{QueueGauges, QueueMetrics};
 use warren_machines::base::Balance;
 use warren_machines::metadata::{Kind, Queue};
 
@@ -67,34 +67,34 @@ pub struct QueueRow<'a> {
     pub leader: Option<NodeId>,
     /// Without a leader, these are the counts of another replica, or none if no replica answers, so that the queue does
     /// not read as empty.
-    pub figures: Option<Cow<'a, QueueFigures>>,
+    pub metrics: Option<Cow<'a, QueueMetrics>>,
 }
 
 impl<'a> QueueRow<'a> {
     /// Combines the live status of the replicas, which takes precedence, with what a leader has `reported` earlier.
-    pub fn new(queue: &'a Queue, replicas: &'a Replicas, reported: Option<&'a (NodeId, QueueFigures)>) -> Self {
+    pub fn new(queue: &'a Queue, replicas: &'a Replicas, reported: Option<&'a (NodeId, QueueMetrics)>) -> Self {
         let Some(replicas) = replicas.get(&queue.group) else {
-            let leader = reported.filter(|(_, figures)| figures.stand_in_at.is_none()).map(|(node, _)| *node);
-            let figures = reported.map(|(_, figures)| Cow::Borrowed(figures));
-            return Self { queue, replicas: &[], leader, figures };
+            let leader = reported.filter(|(_, metrics)| metrics.stand_in_at.is_none()).map(|(node, _)| *node);
+            let metrics = reported.map(|(_, metrics)| Cow::Borrowed(metrics));
+            return Self { queue, replicas: &[], leader, metrics };
         };
         let leader = leader_of(replicas);
-        let figures = counted_by(replicas).map(|replica| {
+        let metrics = counted_by(replicas).map(|replica| {
             // If no replica is the leader, ignore the statistics of the former leader.
-            let mut figures = leader.and(reported).map(|(_, figures)| figures.clone()).unwrap_or_default();
-            let QueueGauges { messages_ram, message_bytes_ram, memory, .. } = figures.gauges;
-            figures.gauges = QueueGauges { messages_ram, message_bytes_ram, memory, ..replica.gauges };
-            figures.lengths.now = replica.lengths;
-            figures.balance = replica.balance;
-            figures.utilisation = replica.utilisation;
-            Cow::Owned(figures)
+            let mut metrics = leader.and(reported).map(|(_, metrics)| metrics.clone()).unwrap_or_default();
+            let QueueGauges { messages_ram, message_bytes_ram, memory, .. } = metrics.gauges;
+            metrics.gauges = QueueGauges { messages_ram, message_bytes_ram, memory, ..replica.gauges };
+            metrics.lengths.now = replica.lengths;
+            metrics.balance = replica.balance;
+            metrics.utilisation = replica.utilisation;
+            Cow::Owned(metrics)
         });
-        Self { queue, replicas, leader: leader.map(|leader| leader.node), figures }
+        Self { queue, replicas, leader: leader.map(|leader| leader.node), metrics }
     }
 
     /// Where the counts come from: the `leader`, another `replica`, which may lag, or `nowhere`.
     pub fn counts_from(&self) -> &'static str {
-        match (self.leader, &self.figures) {
+        match (self.leader, &self.metrics) {
             (Some(_), _) => "leader",
             (None, Some(_)) => "replica",
             (None, None) => "nowhere",
@@ -150,25 +150,25 @@ impl<'a> QueueRow<'a> {
         row.put_with("online", || nodes.sorted_names(queue.nodes().iter().filter(|node| nodes.running.contains(node))));
         row.put_some("leader", leader.as_deref());
         row.put_some("counts_from", (extent != Extent::Identity).then(|| self.counts_from()));
-        let Some(figures) = self.figures.as_ref().filter(|_| extent != Extent::Identity) else { return row.end() };
-        figures.lengths.fields().for_each(|(name, field)| row.put(name, field));
+        let Some(metrics) = self.metrics.as_ref().filter(|_| extent != Extent::Identity) else { return row.end() };
+        metrics.lengths.fields().for_each(|(name, field)| row.put(name, field));
         if extent == Extent::Totals {
             return row.end();
         }
         // To clients, a missing `message_stats` means that the queue was never used.
-        if !figures.messages.is_empty() && row.begin("message_stats") {
+        if !metrics.messages.is_empty() && row.begin("message_stats") {
             let of_channels = |name: &str| ["confirm", "return_", "drop_"].iter().any(|start| name.starts_with(start));
             let mut stats = Object { text: Vec::with_capacity(512), has_nulls, is_wanted: &|name| !of_channels(name) };
-            figures.messages.fields().for_each(|(name, field)| stats.put(name, field));
+            metrics.messages.fields().for_each(|(name, field)| stats.put(name, field));
             row.text.extend_from_slice(stats.end().as_bytes());
         }
         // All messages of a durable queue survive a restart, whatever their delivery mode.
         let if_durable = |value: u64| if queue.is_transient() { 0 } else { value };
-        let gauges = &figures.gauges;
-        row.put("balance", ShownBalance(figures.balance));
+        let gauges = &metrics.gauges;
+        row.put("balance", ShownBalance(metrics.balance));
         row.put("messages_delayed", gauges.messages_delayed);
         row.put("messages_dlx", gauges.messages_dlx);
-        row.put("messages_persistent", if_durable(figures.lengths.now.messages));
+        row.put("messages_persistent", if_durable(metrics.lengths.now.messages));
         row.put("messages_ram", gauges.messages_ram);
         row.put("message_bytes", gauges.message_bytes());
         row.put("message_bytes_ready", gauges.message_bytes_ready);
@@ -178,11 +178,11 @@ impl<'a> QueueRow<'a> {
         row.put("message_bytes_dlx", gauges.message_bytes_dlx);
         row.put("memory", gauges.memory);
         row.put("consumers", gauges.consumers);
-        row.put("consumer_utilisation", figures.utilisation);
-        row.put("consumer_capacity", figures.utilisation);
-        row.put_some("head_message_timestamp", figures.head_timestamp);
-        let is_idle = figures.idle_since_ms > 0 && is_wanted("idle_since");
-        row.put_some("idle_since", is_idle.then(|| utc(figures.idle_since_ms)).as_deref());
+        row.put("consumer_utilisation", metrics.utilisation);
+        row.put("consumer_capacity", metrics.utilisation);
+        row.put_some("head_message_timestamp", metrics.head_timestamp);
+        let is_idle = metrics.idle_since_ms > 0 && is_wanted("idle_since");
+        row.put_some("idle_since", is_idle.then(|| utc(metrics.idle_since_ms)).as_deref());
         let tag = |matches: fn(&&Consumer) -> bool| self.consumers().iter().find(matches).map(|found| &found.tag);
         row.put_name("exclusive_consumer_tag", tag(|consumer| consumer.exclusive));
         let active = tag(|consumer| !consumer.waits).filter(|_| queue.settings.single_active_consumer);

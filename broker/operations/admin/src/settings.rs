@@ -3,8 +3,8 @@
 use serde_json::{Value, json};
 use warren_admin_api::{Cause, Front, Request};
 use warren_bridge::definition::{SHOVEL, faults};
-use warren_bridge::setter::refusals;
-use warren_machines::auth::{Caller, Setter};
+use warren_bridge::owner::refusals;
+use warren_machines::auth::{Caller, Owner};
 use warren_machines::metadata::{
     ApplyTo, Change, DescribeVhost, Limits, Parameter, Policy, SetPolicy, VHOST_LIMITS, VhostDefaults,
 };
@@ -175,14 +175,14 @@ impl Admin {
         Ok(Change::ClearParameter { vhost: vhost.into(), component, name })
     }
 
-    /// Validates a shovel, an upstream or a set of upstreams, and limits it to the permissions of a `setter` who is no
+    /// Validates a shovel, an upstream or a set of upstreams, and limits it to the permissions of an `owner` who is no
     /// administrator. Refuses other components, because nothing would read their parameters.
-    async fn check_bridge(&self, parameter: &mut Parameter, setter: Option<&Caller>) -> Result<(), Failure> {
+    async fn check_bridge(&self, parameter: &mut Parameter, owner: Option<&Caller>) -> Result<(), Failure> {
         self.known_vhost(&parameter.vhost)?;
         let unknown = || invalid(format!("component {} not found", parameter.component));
         let mut faults = faults(parameter).ok_or_else(unknown)?;
-        if let Some(tenant) = setter.filter(|setter| !setter.has_tag("administrator")) {
-            parameter.user = Some(Setter::of(&tenant.principal));
+        if let Some(tenant) = owner.filter(|owner| !owner.has_tag("administrator")) {
+            parameter.user = Some(Owner::of(&tenant.principal));
             faults.extend(refusals(&self.logins(), &self.view, parameter, tenant).await);
         }
         if faults.is_empty() { Ok(()) } else { Err(invalid(faults.join("\n"))) }

@@ -4,22 +4,22 @@ use rustc_hash::FxHashMap;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use warren_cluster::{GroupId, NodeId};
-use warren_directory::statistics::{LoginSource, Logins, QueueFigures, RowKind, Spans};
+use warren_directory::statistics::{LoginSource, Logins, QueueMetrics, RowKind, Spans};
 
 use super::Admin;
 use super::local::Question;
 
 /// The statistics of each queue, with the node of its leader or its stand-in.
-pub type Reported = FxHashMap<GroupId, (NodeId, QueueFigures)>;
+pub type Reported = FxHashMap<GroupId, (NodeId, QueueMetrics)>;
 
 impl Admin {
     /// The best statistics that any node has of these queues. An empty `groups` selects all queues.
-    pub async fn queue_figures(&self, groups: Vec<GroupId>, spans: Spans) -> Reported {
+    pub async fn queue_metrics(&self, groups: Vec<GroupId>, spans: Spans) -> Reported {
         let mut best = Reported::default();
-        let rank = |figures: &QueueFigures| figures.stand_in_at.unwrap_or(u64::MAX);
-        for (node, figures) in self.statistics::<QueueFigures>(RowKind::Queues(groups), spans).await {
-            if best.get(&figures.group).is_none_or(|(_, known)| rank(known) < rank(&figures)) {
-                best.insert(figures.group, (node, figures));
+        let rank = |metrics: &QueueMetrics| metrics.stand_in_at.unwrap_or(u64::MAX);
+        for (node, metrics) in self.statistics::<QueueMetrics>(RowKind::Queues(groups), spans).await {
+            if best.get(&metrics.group).is_none_or(|(_, known)| rank(known) < rank(&metrics)) {
+                best.insert(metrics.group, (node, metrics));
             }
         }
         best
@@ -29,7 +29,7 @@ impl Admin {
     pub(super) async fn choose_stand_ins(&self) {
         let groups = self.own_statistics().leaderless();
         if !groups.is_empty() {
-            for (group, (node, _)) in self.queue_figures(groups, Spans::default()).await {
+            for (group, (node, _)) in self.queue_metrics(groups, Spans::default()).await {
                 self.own_statistics().choose(group, node == self.directory.node());
             }
         }

@@ -13,7 +13,7 @@ use std::path::PathBuf;
 
 use bytes::Bytes;
 use warren_host::resources::{Watermark, memory_bytes};
-use warren_machines::auth::{Algorithm, CertLogin, CertName, Credentials, Mechanism, SanType};
+use warren_machines::auth::{Algorithm, CertLogin, CertName, Mechanism, PlainCredentials, SanType};
 use warren_machines::metadata::arguments::LeaderLocator;
 use warren_machines::metadata::{self, Kind as QueueType, QueueRules, SetPolicy, reconciler};
 use warren_model::message::interceptors::{Interceptors, Mode};
@@ -452,10 +452,10 @@ impl Users {
     }
 
     /// The credentials for the ANONYMOUS mechanism; `None` if it is not offered.
-    pub fn anonymous(&self) -> Option<Credentials> {
+    pub fn anonymous(&self) -> Option<PlainCredentials> {
         let user = self.anonymous_login_user.clone();
         let password = Bytes::copy_from_slice(self.anonymous_login_pass.reveal().as_bytes());
-        (!user.is_empty()).then_some(Credentials { user, password })
+        (!user.is_empty()).then_some(PlainCredentials { user, password })
     }
 }
 

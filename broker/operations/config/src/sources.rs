@@ -135,7 +135,7 @@ pub(super) struct Flags {
     pub(super) print: Option<bool>,
     /// Whether `--check-config` is given.
     pub(super) is_check: bool,
-    /// Whether the program has the name of RabbitMQ's.
+    /// Whether it was started as `rabbitmq-server`.
     pub(super) is_rabbitmq_server: bool,
     /// The configuration file named with `--config`.
     pub(super) config: Option<String>,

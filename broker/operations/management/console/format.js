@@ -7,8 +7,8 @@ const day = new Intl.DateTimeFormat(undefined, { dateStyle: "medium", timeStyle:
 /** Formats a number with thousands separators: 1,234,567. */
 export const count = (number) => (Number.isFinite(number) ? whole.format(number) : "–");
 
-/** Formats a queue's figure. One that does not come from a leader may lag, and is marked. */
-export const figure = (queue, name, format = count) => (Number.isFinite(queue[name]) ? `${queue.leader ? "" : "≈ "}${format(queue[name])}` : "unknown");
+/** Formats a queue's metric. One that does not come from a leader may lag, and is marked. */
+export const metric = (queue, name, format = count) => (Number.isFinite(queue[name]) ? `${queue.leader ? "" : "≈ "}${format(queue[name])}` : "unknown");
 
 /** Abbreviates a number to at most four characters and a letter: 950, 12.3k, 4.5M. */
 export function short(number) {

@@ -14,7 +14,7 @@ use warren_directory::contain::contain_future;
 
 use super::body::{self, ChunkSink};
 use super::response::{Handled, Response};
-use super::{console, figures, metrics, queues};
+use super::{console, metrics, queues};
 
 /// A query's result is kept for this multiple of the query's duration, up to [`AGE_MAX`], so that a small cluster's
 /// statistics stay fresh.
@@ -33,7 +33,7 @@ pub(super) struct Caches {
     /// The nodes' status, for the listeners in the overview. Cached, because collecting it reads files in `/proc`.
     pub(super) node_facts: Rc<CachedQuery<Vec<NodeFacts>>>,
     pub(super) replicas: Rc<CachedQuery<Replicas>>,
-    pub(super) leaders: Rc<CachedQuery<figures::Reported>>,
+    pub(super) leaders: Rc<CachedQuery<statistics::Reported>>,
     pub(super) console: Rc<CachedQuery<console::queues::Snapshot>>,
     pub(super) queue_lists: Cache<queues::ListKey>,
     pub(super) scrapes: Cache<metrics::ScrapeKey>,

@@ -20,7 +20,7 @@ use super::objects::fields;
 use super::outage::need_majority;
 use super::request::Call;
 use super::response::{Handled, Response};
-use super::{Api, figures, list};
+use super::{Api, list, metrics};
 
 /// A placeholder, because clients parse Erlang's major version.
 pub(super) const ERLANG_VERSION: &str = "27";
@@ -65,17 +65,17 @@ fn listener(listener: &Listener) -> Value {
 
 pub(super) async fn overview(api: Rc<Api>, call: Call) -> Handled {
     let (user, catalog) = (user_of(&call)?, api.admin.catalog());
-    let spans = figures::spans(&call)?;
+    let spans = statistics::spans(&call)?;
     let seen: Vec<_> = catalog.vhosts().filter(|vhost| may_list(user, &vhost.name, &catalog)).collect();
     let queues: usize = seen.iter().map(|vhost| catalog.queue_count(&vhost.name)).sum();
     let exchanges: usize = seen.iter().map(|vhost| catalog.exchange_count(&vhost.name)).sum();
     let nodes = api.caches.node_facts.get(api.admin.node_facts());
-    let (nodes, figures) = join(nodes, api.admin.statistics::<Sums>(RowKind::Node, spans)).await;
+    let (nodes, metrics) = join(nodes, api.admin.statistics::<Sums>(RowKind::Node, spans)).await;
     let mut totals = Sums::default();
-    figures.iter().for_each(|(_, node)| totals.add(node));
+    metrics.iter().for_each(|(_, node)| totals.add(node));
     if !is_monitor(user) {
         // Count only the objects that the user may see.
-        let vhosts = api.vhost_figures(spans).await;
+        let vhosts = api.vhost_metrics(spans).await;
         totals = Sums { churn: totals.churn, ..Sums::default() };
         seen.iter().filter_map(|vhost| vhosts.get(vhost.name.as_str())).for_each(|vhost| totals.add(vhost));
         let mut own = api.admin.connections(false, Spans::default()).await;
@@ -107,7 +107,7 @@ pub(super) async fn overview(api: Rc<Api>, call: Call) -> Handled {
         "statistics_db_event_queue": 0,
         "message_stats": totals.messages.to_json(),
         "churn_rates": totals.churn.to_json(),
-        "queue_totals": figures::queue_totals(&api, &totals, queues),
+        "queue_totals": statistics::queue_totals(&api, &totals, queues),
         "object_totals": {
             "channels": totals.clients.channels,
             "connections": totals.clients.connections,
@@ -129,19 +129,19 @@ pub(super) async fn overview(api: Rc<Api>, call: Call) -> Handled {
 type Node = (String, Option<(NodeFacts, Sums)>);
 
 async fn all_nodes(api: &Api, call: &Call) -> Result<Vec<Node>, Response> {
-    let spans = figures::spans(call)?;
-    let (facts, figures) = join(api.admin.node_facts(), api.admin.statistics::<Sums>(RowKind::Node, spans)).await;
+    let spans = statistics::spans(call)?;
+    let (facts, metrics) = join(api.admin.node_facts(), api.admin.statistics::<Sums>(RowKind::Node, spans)).await;
     let by_name: BTreeMap<_, _> = api.admin.nodes().into_iter().map(|(node, name)| (name, node)).collect();
     let of = |(name, node): (String, NodeId)| {
         let facts = facts.iter().find(|facts| facts.name == name).cloned();
-        let sums = figures.iter().find(|(of, _)| *of == node).map(|(_, sums)| sums.clone());
+        let sums = metrics.iter().find(|(of, _)| *of == node).map(|(_, sums)| sums.clone());
         (name, facts.map(|facts| (facts, sums.unwrap_or_default())))
     };
     Ok(by_name.into_iter().map(of).collect())
 }
 
 fn node_row((name, known): &Node) -> Value {
-    let Some((facts, figures)) = known else {
+    let Some((facts, metrics)) = known else {
         return json!({"name": name, "type": "disc", "running": false, "being_drained": false});
     };
     let applications = [("rabbit", "RabbitMQ"), ("warren", "Warren")].into_iter().chain(BUILT_IN);
@@ -194,10 +194,10 @@ fn node_row((name, known): &Node) -> Value {
             sockets_used: facts.connections,
             proc_used: facts.threads,
         },
-        ..figures.host.clone()
+        ..metrics.host.clone()
     };
     row.extend(host.to_json());
-    row.extend(figures.churn.to_json());
+    row.extend(metrics.churn.to_json());
     Value::Object(row)
 }
 

@@ -18,10 +18,10 @@ use warren_proto::record::SessionId;
 use warren_session::session::describe::{ChannelInfo, ConnectionInfo};
 
 use super::access::{is_administrator, is_monitor, user_of};
-use super::figures::spans;
 use super::objects::{fields, plain, utc};
 use super::request::Call;
 use super::response::{Handled, Response};
+use super::statistics::spans;
 use super::{Api, list, queues};
 
 /// The close reason if the request has no `X-Reason` header.
@@ -226,7 +226,7 @@ pub(super) fn consumer(api: &Api, queue: &Queue, consumer: &Consumer, client: Op
 /// Queries the replicas of all `queues` that may have consumers, however many there are.
 async fn consumed_replicas(api: &Rc<Api>, call: &Call, queues: &[&Arc<Queue>]) -> Result<Rc<Replicas>, Response> {
     let leaders = api.leaders_of(call, queues).await?;
-    let is_consumed = |group: &u64| leaders.get(group).is_none_or(|(_, figures)| figures.gauges.consumers > 0);
+    let is_consumed = |group: &u64| leaders.get(group).is_none_or(|(_, metrics)| metrics.gauges.consumers > 0);
     Ok(api.query_replicas(queues.iter().map(|queue| queue.group).filter(is_consumed).collect()).await)
 }
 

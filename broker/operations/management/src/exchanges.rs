@@ -14,15 +14,15 @@ use super::client::short;
 use super::objects::fields;
 use super::request::Call;
 use super::response::{Handled, Response};
-use super::{Api, figures, list, queues};
+use super::{Api, list, metrics, queues};
 
 pub(super) async fn list(api: Rc<Api>, call: Call) -> Handled {
     let catalog = api.admin.catalog();
     let vhosts = queues::vhosts(&catalog, &call)?;
     let exchanges: Vec<&Arc<Exchange>> = vhosts.iter().flat_map(|vhost| catalog.exchanges(vhost)).collect();
     let vhost = Some(call.name("vhost")).filter(|vhost| !vhost.is_empty());
-    let figures = api.exchange_figures(vhost, None, figures::spans(&call)?).await;
-    let row = |exchange: &&Arc<Exchange>| row(exchange, &figures);
+    let metrics = api.exchange_metrics(vhost, None, statistics::spans(&call)?).await;
+    let row = |exchange: &&Arc<Exchange>| row(exchange, &metrics);
     list::answer(&call, exchanges, |exchange| exchange.name.as_str(), row).await
 }
 
@@ -30,19 +30,19 @@ pub(super) async fn one(api: Rc<Api>, call: Call) -> Handled {
     let catalog = api.admin.catalog();
     let (vhost, name) = (call.name("vhost"), call.exchange("exchange"));
     let exchange = catalog.exchange(vhost, name).ok_or_else(Response::not_found)?;
-    let spans = figures::spans(&call)?;
-    let figures = api.exchange_figures(Some(vhost), Some(name), spans).await;
-    let mut row = fields(row(exchange, &figures));
+    let spans = statistics::spans(&call)?;
+    let metrics = api.exchange_metrics(Some(vhost), Some(name), spans).await;
+    let mut row = fields(row(exchange, &metrics));
     row.extend(api.admin.delayed_counts(exchange).await.map(fields).unwrap_or_default());
     row.insert("incoming".to_owned(), json!([]));
     row.insert("outgoing".to_owned(), json!([]));
     Ok(Response::json(&list::Columns::of(&call).of_row(Value::Object(row))))
 }
 
-fn row(exchange: &Arc<Exchange>, figures: &figures::Exchanges) -> Value {
-    let figures = figures.get(&(exchange.vhost.clone(), exchange.name.clone()));
+fn row(exchange: &Arc<Exchange>, metrics: &statistics::Exchanges) -> Value {
+    let metrics = metrics.get(&(exchange.vhost.clone(), exchange.name.clone()));
     let mut row = Front::Http.row(EXCHANGES, &ListedExchange { exchange: exchange.clone(), messages_delayed: None });
-    row.insert("message_stats".to_owned(), figures.cloned().unwrap_or_default().to_json().into());
+    row.insert("message_stats".to_owned(), metrics.cloned().unwrap_or_default().to_json().into());
     row.into()
 }
 

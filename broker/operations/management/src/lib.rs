@@ -11,7 +11,7 @@
 //! The web console uses the same API, see [`console`]. Metrics for Prometheus have ports of their own, see [`metrics`].
 //!
 //! Each endpoint is one line of the table in [`routes`], which names a verb of [`verbs`] or a handler of its own.
-//! Message statistics come from [`figures`], which sums the counters of all nodes.
+//! Message statistics come from [`statistics`], which sums the counters of all nodes.
 
 use warren_admin::Admin;
 use warren_admin::definitions::arguments::from_json;
@@ -42,7 +42,6 @@ pub mod console;
 mod definitions;
 mod description;
 mod exchanges;
-mod figures;
 mod health;
 mod list;
 mod login;
@@ -61,6 +60,7 @@ pub mod response;
 pub mod routes;
 mod server;
 mod sign_in;
+mod statistics;
 mod stream;
 pub mod verbs;
 mod vhosts;

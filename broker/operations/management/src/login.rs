@@ -9,7 +9,7 @@ use std::sync::Arc;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use warren_directory::clock::wall_ms;
-use warren_machines::auth::{BackendKind, Caller, Claim, Denial, Password, Principal, may_connect_from};
+use warren_machines::auth::{BackendKind, Caller, Credentials, Denial, Password, Principal, may_connect_from};
 use warren_machines::metadata::User;
 use warren_session::logins::Trace;
 
@@ -46,7 +46,7 @@ impl Api {
             return Err(Response::not_authorised("HTTP access denied: basic auth disabled"));
         }
         let account = self.admin.view().user(&name);
-        let outcome = self.admin.logins().log_in(self.admin.view(), &claim(peer, &name, &password)).await;
+        let outcome = self.admin.logins().log_in(self.admin.view(), &credentials(peer, &name, &password)).await;
         let counted = outcome.as_ref().map_or(name.as_str(), |principal| principal.name.as_str());
         self.admin.own_statistics().http_login(peer, counted, outcome.is_ok());
         let principal = outcome.map_err(|reason| refused_because(peer, &reason))?;
@@ -61,21 +61,25 @@ impl Api {
         }
         if let Some(sealed::Token { sign_in, authn, user, secret }) = sealed::open(&catalog, token) {
             sign_in.check(&catalog, wall_ms())?;
-            let principal = self.try_backend(authn, &claim(peer, &user, &secret)).await?;
+            let principal = self.try_backend(authn, &credentials(peer, &user, &secret)).await?;
             return (principal.user_key() == sign_in.user_key).then_some(principal).ok_or_else(refused);
         }
         // A stranger learns nothing about the provider's health.
-        let outcome = self.try_backend(BackendKind::OAuth2, &claim(peer, "", token)).await.map_err(|_| refused());
+        let outcome = self.try_backend(BackendKind::OAuth2, &credentials(peer, "", token)).await.map_err(|_| refused());
         let counted = outcome.as_ref().map_or("", |principal| principal.name.as_str());
         self.admin.own_statistics().http_login(peer, counted, outcome.is_ok());
         outcome
     }
 
     /// Tries only the entries of the chain whose logins `authn` checks, so that no other server sees the secret.
-    pub(super) async fn try_backend(&self, authn: BackendKind, claim: &Claim) -> Result<Principal, Response> {
+    pub(super) async fn try_backend(
+        &self,
+        authn: BackendKind,
+        credentials: &Credentials,
+    ) -> Result<Principal, Response> {
         let (logins, mut last) = (self.admin.logins(), None);
         for pair in logins.http_chain.iter().filter(|pair| pair.authn == authn) {
-            match logins.try_pair(self.admin.view(), *pair, claim, &Trace::default()).await {
+            match logins.try_pair(self.admin.view(), *pair, credentials, &Trace::default()).await {
                 Ok(principal) => return Ok(principal),
                 Err(_) if matches!(last, Some(Denial::Failed(_))) => {}
                 Err((_, denial)) => last = Some(denial),
@@ -83,7 +87,7 @@ impl Api {
         }
         Err(match last {
             Some(Denial::Failed(reason)) => backend_failed(&reason),
-            Some(denial) => refused_because(claim.peer, &denial.to_string()),
+            Some(denial) => refused_because(credentials.peer, &denial.to_string()),
             None => refused(),
         })
     }
@@ -100,8 +104,8 @@ impl Api {
     }
 }
 
-pub(super) fn claim(peer: IpAddr, user: &str, secret: &str) -> Claim {
-    Claim { peer, user: user.to_owned(), password: Some(Password(secret.into())), is_http: true, client_id: None }
+pub(super) fn credentials(peer: IpAddr, user: &str, secret: &str) -> Credentials {
+    Credentials { peer, user: user.to_owned(), password: Some(Password(secret.into())), is_http: true, client_id: None }
 }
 
 /// 401: the credentials are not valid. The console ends its sign-in when it gets this.

@@ -472,7 +472,7 @@ impl Scrape<'_> {
         let (wanted, node, sums) = (self.wanted, &self.node.facts.name, &self.node.sums);
         let mut connections = Vec::new();
         if wanted.has_each(CONNECTIONS) {
-            let labelled = |(session, figures)| (labels(&[("channel", &pid(node, session))]), figures);
+            let labelled = |(session, metrics)| (labels(&[("channel", &pid(node, session))]), metrics);
             connections.extend(self.statistics.connections().into_iter().map(labelled));
         }
         self.put_or_sum(CONNECTIONS, &connections, (sums.traffic.now, sums.clients)).await;

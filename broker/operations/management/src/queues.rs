@@ -8,7 +8,7 @@ use serde_json::json;
 use warren_admin::leader_of;
 use warren_admin::queue_row::{DETAIL_FIELDS, Extent, Nodes, QueueRow, Replicas};
 use warren_directory::directory::Consumer;
-use warren_directory::statistics::QueueFigures;
+use warren_directory::statistics::QueueMetrics;
 use warren_machines::metadata::{Catalog, Queue};
 use warren_proto::queue::Delete;
 use warren_session::session;
@@ -111,7 +111,7 @@ fn extent(call: &Call) -> Extent {
 
 /// Fails if counts are requested, and no replica can tell them. Autoscalers would read missing counts as 0.
 fn check_counts(call: &Call, row: &QueueRow<'_>) -> Result<(), Response> {
-    if row.figures.is_some() || extent(call) == Extent::Identity {
+    if row.metrics.is_some() || extent(call) == Extent::Identity {
         return Ok(());
     }
     let queue = row.queue.resource();
@@ -122,29 +122,29 @@ fn check_counts(call: &Call, row: &QueueRow<'_>) -> Result<(), Response> {
 
 /// Computes common sort keys directly. Returns `None` for other keys, which require building the row.
 fn key(row: &QueueRow<'_>, path: &[String]) -> Option<Key> {
-    let unknown = QueueFigures::default();
-    let figures = row.figures.as_deref().unwrap_or(&unknown);
+    let unknown = QueueMetrics::default();
+    let metrics = row.metrics.as_deref().unwrap_or(&unknown);
     let (first, rest) = path.split_first()?;
     Some(match (first.as_str(), rest) {
         ("name", []) => Key::Text(row.queue.name.to_string()),
         ("vhost", []) => Key::Text(row.queue.vhost.to_string()),
-        ("message_stats", rest) => Key::Number(figures.messages.figure(rest)?),
-        ("consumers", []) => Key::Number(figures.gauges.consumers as f64),
-        _ => Key::Number(figures.lengths.figure(path)?),
+        ("message_stats", rest) => Key::Number(metrics.messages.metric(rest)?),
+        ("consumers", []) => Key::Number(metrics.gauges.consumers as f64),
+        _ => Key::Number(metrics.lengths.metric(path)?),
     })
 }
 
 pub(super) async fn one(api: Rc<Api>, call: Call) -> Handled {
     let queue = known(&api.admin.catalog(), &call)?;
-    let leaders = api.admin.queue_figures(vec![queue.group], super::figures::spans(&call)?);
+    let leaders = api.admin.queue_metrics(vec![queue.group], super::statistics::spans(&call)?);
     let (replicas, leaders) = join(api.admin.replicas(vec![queue.group], true), leaders).await;
     // The replicas were just queried: if none has answered, ignore the statistics of the former leader.
     let mut row = QueueRow::new(&queue, &replicas, leaders.get(&queue.group).filter(|_| !replicas.is_empty()));
     check_counts(&call, &row)?;
     let details = leader_of(row.replicas).and_then(|leader| leader.details);
-    if let Some((figures, details)) = row.figures.as_mut().zip(details) {
+    if let Some((metrics, details)) = row.metrics.as_mut().zip(details) {
         // The leader's last statistics report may still have the timestamp of an earlier head message.
-        figures.to_mut().head_timestamp = details.head_timestamp;
+        metrics.to_mut().head_timestamp = details.head_timestamp;
     }
     let nodes = Nodes::query(&api.admin).await;
     let mut object = Row::Json(row.to_json(&nodes, extent(&call), true, &|_| true)).into_value();

@@ -11,18 +11,18 @@ use warren_machines::metadata::{Catalog, VHOST_LIMITS, Vhost};
 use super::access::{may_list, user_of};
 use super::request::Call;
 use super::response::{Handled, Response};
-use super::{Api, figures, list, verbs};
+use super::{Api, list, metrics, verbs};
 
 fn known(catalog: &Catalog, call: &Call) -> Result<Arc<Vhost>, Response> {
     catalog.vhost(call.name("vhost")).cloned().ok_or_else(Response::not_found)
 }
 
-fn row(api: &Api, vhost: &Arc<Vhost>, figures: Option<&Sums>) -> Value {
+fn row(api: &Api, vhost: &Arc<Vhost>, metrics: Option<&Sums>) -> Value {
     let mut row = Front::Http.row(VHOSTS, &api.admin.listed_vhost(vhost));
-    let figures = figures.cloned().unwrap_or_default();
-    row.extend(figures::queue_totals(api, &figures, api.admin.catalog().queue_count(&vhost.name)));
-    row.extend(figures.traffic.to_json());
-    row.insert("message_stats".to_owned(), figures.messages.to_json().into());
+    let metrics = metrics.cloned().unwrap_or_default();
+    row.extend(statistics::queue_totals(api, &metrics, api.admin.catalog().queue_count(&vhost.name)));
+    row.extend(metrics.traffic.to_json());
+    row.insert("message_stats".to_owned(), metrics.messages.to_json().into());
     Value::Object(row)
 }
 
@@ -31,16 +31,16 @@ pub(super) async fn list(api: Rc<Api>, call: Call) -> Handled {
     let user = user_of(&call)?;
     let seen = catalog.vhosts().filter(|vhost| may_list(user, &vhost.name, &catalog));
     let vhosts: Vec<&Arc<Vhost>> = seen.collect();
-    let figures = api.vhost_figures(figures::spans(&call)?).await;
-    let row = |vhost: &&Arc<Vhost>| row(&api, vhost, figures.get(vhost.name.as_str()));
+    let metrics = api.vhost_metrics(statistics::spans(&call)?).await;
+    let row = |vhost: &&Arc<Vhost>| row(&api, vhost, metrics.get(vhost.name.as_str()));
     list::answer(&call, vhosts, |vhost| vhost.name.as_str(), row).await
 }
 
 pub(super) async fn one(api: Rc<Api>, call: Call) -> Handled {
     let catalog = api.admin.catalog();
     let vhost = known(&catalog, &call)?;
-    let figures = api.vhost_figures(figures::spans(&call)?).await;
-    let row = row(&api, &vhost, figures.get(vhost.name.as_str()));
+    let metrics = api.vhost_metrics(statistics::spans(&call)?).await;
+    let row = row(&api, &vhost, metrics.get(vhost.name.as_str()));
     Ok(Response::json(&list::Columns::of(&call).of_row(row)))
 }
 

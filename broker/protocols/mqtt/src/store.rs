@@ -12,7 +12,7 @@
 //! Invariants:
 //! - A client id has at most one owner, which is a session of the queue. Only the owner changes the client's session.
 //! - A will leaves the store once: as a dead letter, or because it is cancelled.
-//! - A queue is doomed when its last holder lets go, or if it never gets one. It is never held again, and the leader
+//! - A queue is pending deletion when its last holder lets go, or if it never gets one. It is never held again, and the leader
 //!   deletes it.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -75,7 +75,7 @@ pub struct Store {
     /// The numbers of the retained messages, all of which are kept.
     retained: BTreeMap<RoutingKey, u64>,
     /// The group ids of the queues that have to be deleted.
-    doomed: BTreeSet<u64>,
+    pending_deletions: BTreeSet<u64>,
     /// The sessions that were told to go, and have not ended yet.
     ousted: BTreeSet<SessionId>,
     /// The dead letters that are wills, each with its client id and its size.
@@ -220,8 +220,8 @@ impl Store {
     }
 
     /// The group ids of the queues that the leader has to delete. It reports that with `queues_deleted`.
-    pub fn doomed(&self) -> impl Iterator<Item = u64> {
-        self.doomed.iter().copied()
+    pub fn pending_deletions(&self) -> impl Iterator<Item = u64> {
+        self.pending_deletions.iter().copied()
     }
 
     fn next_deadline(&self) -> Option<u64> {
@@ -308,9 +308,9 @@ impl Store {
         self.clients.get_mut(self.owners.get(&session)?)
     }
 
-    /// Adds a hold in place of one with the same name, unless its queue is doomed.
+    /// Adds a hold in place of one with the same name, unless its queue is pending deletion.
     fn hold(&mut self, holds: &mut Vec<Hold>, hold: &Hold) {
-        if !self.doomed.contains(&hold.group) {
+        if !self.pending_deletions.contains(&hold.group) {
             *self.holders.entry(hold.group).or_default() += 1;
             self.let_go(holds, Some(&hold.queue));
             holds.push(hold.clone());
@@ -324,7 +324,7 @@ impl Store {
             *holders -= 1;
             if *holders == 0 {
                 self.holders.remove(&group);
-                self.doomed.insert(group);
+                self.pending_deletions.insert(group);
             }
         }
     }
@@ -395,7 +395,7 @@ impl Messages {
                     return Performed::Failed(Status::Busy);
                 }
             }
-            Request::Checked(checked) => store.doom_orphans(checked),
+            Request::Checked(checked) => store.give_up_orphans(checked),
             Request::Rewrite(original) => message.into_iter().for_each(|copy| self.rewrite(store, original, copy)),
             Request::EndSession(id) => {
                 let id = ClientId::from(id.as_str());
@@ -408,7 +408,9 @@ impl Messages {
                     return Performed::Failed(Status::NotFound);
                 }
             }
-            Request::QueuesDeleted(deleted) => deleted.numbers.iter().for_each(|group| _ = store.doomed.remove(group)),
+            Request::QueuesDeleted(deleted) => {
+                deleted.numbers.iter().for_each(|group| _ = store.pending_deletions.remove(group))
+            }
             Request::Subscription(_) | Request::Receipts(_) | Request::Room(_) => return Performed::Refused,
         }
         Performed::Accepted
@@ -428,7 +430,7 @@ impl Messages {
             }),
             (Request::Hold(_) | Request::LetGo(_) | Request::Pending(_), None) => Status::Ousted.into(),
             (Request::Hold(hold), Some(client)) if client.holds.contains(hold) => Status::Done.into(),
-            (Request::Hold(hold), _) if store.doomed.contains(&hold.group) => Status::Doomed.into(),
+            (Request::Hold(hold), _) if store.pending_deletions.contains(&hold.group) => Status::PendingDeletion.into(),
             (Request::Announce(name), _) if store.announced().next_back().is_some_and(|(.., last)| last == name) => {
                 Status::Done.into()
             }

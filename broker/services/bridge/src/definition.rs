@@ -6,7 +6,7 @@ use std::fmt::Write as _;
 use serde_json::Value;
 use sha2::{Digest as _, Sha256};
 use warren_codec::uri::Uri;
-use warren_machines::auth::{Question, Setter};
+use warren_machines::auth::{Owner, Question};
 use warren_machines::metadata::{Access, Catalog, Parameter};
 use warren_model::name::VhostName;
 
@@ -32,7 +32,7 @@ pub struct Bridge {
     /// The name of the shovel's or the upstream's parameter.
     pub name: String,
     /// See [`Parameter::user`].
-    pub user: Option<Setter>,
+    pub user: Option<Owner>,
     /// Why the bridge does not run at all.
     pub halt: Option<String>,
     /// See [`Parameter::substitute`].

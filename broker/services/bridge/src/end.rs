@@ -7,7 +7,7 @@ use std::time::Duration;
 use rand::seq::SliceRandom as _;
 use warren_codec::amqp091::{Method, ReplyCode, ShortStr, Value};
 use warren_codec::uri::Uri;
-use warren_machines::auth::{Claim, Password, Principal, Setter};
+use warren_machines::auth::{Credentials, Owner, Password, Principal};
 use warren_machines::metadata::{Destination, View};
 use warren_session::internal::{Client, Queues};
 use warren_session::session::topology::{NewExchange, NewQueue};
@@ -15,9 +15,9 @@ use warren_session::session::{Answer, Refusal, Request};
 
 use crate::context::Context;
 use crate::definition::Bridge;
+use crate::owner::acts_as;
 use crate::port::{Command, Error, Event, Local, Message, Port, Result};
 use crate::remote::{Remote, Tenant, dial};
-use crate::setter::acts_as;
 
 /// The address under which local ends log in and are counted.
 const LOOPBACK: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
@@ -42,7 +42,7 @@ pub(crate) struct Dial<'a> {
     /// The bridge's vhost.
     pub(crate) vhost: &'a str,
     /// See [`Bridge::user`].
-    pub(crate) user: Option<&'a Setter>,
+    pub(crate) user: Option<&'a Owner>,
     /// The name of connections to other brokers.
     pub(crate) name: &'a str,
 }
@@ -72,9 +72,9 @@ impl<'a> Dial<'a> {
 
     async fn open_side(self, uri: &Uri) -> Result<Side> {
         let shared = &self.context.shared;
-        let setter = self.user.map(Setter::principal);
+        let owner = self.user.map(Owner::principal);
         let tenant =
-            setter.as_ref().map(|principal| Tenant { principal, loopback_users: &shared.limits.loopback_users });
+            owner.as_ref().map(|principal| Tenant { principal, loopback_users: &shared.limits.loopback_users });
         if !uri.host.is_empty() {
             let permit = self.context.socket_permit(self.vhost)?;
             let connection = Box::pin(dial(uri, &self.context.tls, self.name, tenant)).await?;
@@ -96,8 +96,9 @@ impl<'a> Dial<'a> {
         let check = |user: &str| tenant.map_or(Ok(()), |tenant| tenant.check_local_login(user));
         check(&uri.user)?;
         let (shared, password) = (&self.context.shared, Some(Password(uri.password.clone().into_bytes())));
-        let claim = Claim { peer: LOOPBACK, user: uri.user.clone(), password, is_http: false, client_id: None };
-        let principal = shared.limits.logins.log_in(shared.metadata.view(), &claim).await.map_err(|reason| {
+        let credentials =
+            Credentials { peer: LOOPBACK, user: uri.user.clone(), password, is_http: false, client_id: None };
+        let principal = shared.limits.logins.log_in(shared.metadata.view(), &credentials).await.map_err(|reason| {
             tracing::info!(bridge = self.name, %reason, "the login of a bridge was refused");
             Error::of_peer(ReplyCode::AccessRefused.code(), "ACCESS_REFUSED - Login was refused")
         })?;

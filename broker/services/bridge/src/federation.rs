@@ -366,7 +366,7 @@ fn edit_for_queue(link: &Link, message: &mut Message, uri: &str) -> Result<bool>
 
 fn plan(link: &Link, queue: &ShortStr, arguments: Table) -> Plan {
     let (tag, prefetch) = (link.upstream.consumer_tag.clone(), link.upstream.flow.prefetch);
-    let consumer = Consumer { queue: queue.clone(), tag, arguments, prefetch, owner: None };
+    let consumer = Consumer { queue: queue.clone(), tag, arguments, prefetch, holder: None };
     Plan { consumer, delete_after: DeleteAfter::Never, is_stream: false }
 }
 

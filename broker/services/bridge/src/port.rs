@@ -6,7 +6,7 @@ use warren_codec::amqp091::{Fault, ReplyCode, ShortStr, Table, Value};
 use warren_machines::metadata::View;
 use warren_model::types::properties::with_replaced;
 use warren_model::types::{peek_properties, with_headers};
-use warren_proto::queue::{BridgeNote, BridgeOwner};
+use warren_proto::queue::{BridgeNote, LeaseHolder};
 use warren_proto::record::Origin;
 use warren_session::internal::Queues;
 use warren_session::session::{NackCause, Refusal};
@@ -67,8 +67,8 @@ pub struct Consumer {
     pub arguments: Table,
     /// 0: no limit.
     pub prefetch: u16,
-    /// With it, a local source fences the bridge's earlier owners.
-    pub owner: Option<BridgeOwner>,
+    /// With it, a local source fences the bridge's earlier holders.
+    pub holder: Option<LeaseHolder>,
 }
 
 #[derive(Debug)]

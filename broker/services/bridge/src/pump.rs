@@ -301,8 +301,8 @@ impl Pump {
         if self.plan.delete_after != DeleteAfter::QueueLength {
             return;
         }
-        // Messages may have expired, or an earlier owner has moved more than it has recorded. Another consumer may be
-        // that owner, and still hold some.
+        // Messages may have expired, or an earlier holder has moved more than it has recorded. Another consumer may be
+        // that holder, and still hold some.
         let is_drained = ready == 0 && self.sender.len() == 0 && consumers == u64::from(self.consumer.is_some());
         if progress.remaining.is_none() || (is_drained && self.seems_drained && self.consumer.is_none()) {
             self.progress.remaining = Some(ready);
@@ -316,7 +316,7 @@ impl Pump {
         if self.request.is_some() {
             return;
         }
-        // The next owner could not count what this one has taken.
+        // The next holder could not count what this one has taken.
         let is_uncounted = self.plan.delete_after == DeleteAfter::QueueLength && input.recorded.remaining.is_none();
         let is_paused = input.is_stopping || is_uncounted || self.seems_drained || has_lingered;
         let limits = [

@@ -1,7 +1,7 @@
 //! The end of a bridge that is in another broker.
 //!
-//! The owner appends frames to the connection's output and takes events from a list. A task does the IO, so that
-//! heartbeats go on while the owner waits for the bridge's other end.
+//! The bridge appends frames to the connection's output and takes events from a list. A task does the IO, so that
+//! heartbeats go on while the bridge waits for the bridge's other end.
 
 use std::cell::{Ref, RefCell};
 use std::collections::VecDeque;
@@ -22,9 +22,9 @@ use crate::port::{Command, Consumer, Error, Event, Message, Result};
 mod dial;
 mod polling;
 
-/// The socket is not read while the owner has not taken so many bytes of events.
+/// The socket is not read while the bridge has not taken so many bytes of events.
 const EVENT_BYTES_MAX: usize = 4 << 20;
-/// The owner must not publish while so many bytes wait for the socket.
+/// The bridge must not publish while so many bytes wait for the socket.
 const OUTPUT_BYTES_MAX: usize = 256 << 10;
 const INPUT_BYTES: usize = 64 << 10;
 const CALL_TIMEOUT: Duration = Duration::from_secs(60);
@@ -46,12 +46,12 @@ pub(crate) struct Remote {
 struct Shared {
     connection: RefCell<Connection>,
     inbox: RefCell<Inbox>,
-    wake_owner: Notify,
+    wake_bridge: Notify,
     wake_task: Notify,
     dropped: Notify,
 }
 
-/// What has arrived for the owner.
+/// What has arrived for the bridge.
 #[derive(Default)]
 struct Inbox {
     events: VecDeque<Event>,
@@ -59,7 +59,7 @@ struct Inbox {
     /// The id of the method that answers the call in progress.
     awaited: Option<(u16, u16)>,
     reply: Option<Result<Method>>,
-    /// The owner takes no more events.
+    /// The bridge takes no more events.
     is_closing: bool,
     failure: Option<Error>,
     polling: Option<Polling>,
@@ -71,8 +71,8 @@ impl Remote {
         connection.kept_bytes_max = Some(body_bytes_max);
         connection.socket.set_input_bytes(INPUT_BYTES);
         connection.start_heartbeats();
-        let (inbox, wake_owner, wake_task, dropped) = Default::default();
-        let shared = Rc::new(Shared { connection: connection.into(), inbox, wake_owner, wake_task, dropped });
+        let (inbox, wake_bridge, wake_task, dropped) = Default::default();
+        let shared = Rc::new(Shared { connection: connection.into(), inbox, wake_bridge, wake_task, dropped });
         actix_rt::spawn(Rc::clone(&shared).run(permit));
         Self { shared, consumer: None }
     }
@@ -188,7 +188,7 @@ impl Remote {
 
     /// Waits until there may be new events, room or a failure.
     pub(crate) async fn changed(&self) {
-        self.shared.wake_owner.notified().await;
+        self.shared.wake_bridge.notified().await;
     }
 
     /// Gives back all deliveries. Returns once the peer has handled everything that was sent.
@@ -219,13 +219,13 @@ impl Shared {
         };
         self.connection.borrow_mut().socket.stream = Box::new(tokio::io::empty());
         self.inbox.borrow_mut().fail(error);
-        self.wake_owner.notify_one();
+        self.wake_bridge.notify_one();
     }
 
     async fn serve(&self) -> client::Result<()> {
         loop {
             self.inbox.borrow_mut().fill(&mut self.connection.borrow_mut())?;
-            self.wake_owner.notify_one();
+            self.wake_bridge.notify_one();
             let turn = poll_fn(|cx| self.connection.borrow_mut().socket.poll_turn(cx, self.inbox.borrow().has_room()));
             let resumes_at = self.inbox.borrow().polling.as_ref().and_then(|polling| polling.resumes_at);
             tokio::select! {

@@ -14,7 +14,7 @@ use warren_machines::metadata::Checkpoint;
 use crate::context::Context;
 use crate::definition::Job;
 use crate::end::End;
-use crate::ownership::{Assignment, Stop};
+use crate::leases::{Assignment, Stop};
 use crate::port::{Error, Message, Result};
 use crate::pump::{Caution, Input, Memory, Next, Plan, Pump, STOP_MS};
 use crate::status::{Report, State};
@@ -75,7 +75,7 @@ impl Run {
         self.context.next_decision().await;
         self.report.status().source_uri.clone_from(&source.uri.shown);
         self.report.status().destination_uri.clone_from(&destination.uri.shown);
-        plan.consumer.owner = Some(self.assignment.owner);
+        plan.consumer.holder = Some(self.assignment.holder);
         let lifetime_ms = match &self.assignment.bridge.job {
             Job::Shovel(shovel) => shovel.lifetime_s.unwrap_or(u64::MAX).saturating_mul(1_000),
             Job::Link(_) => u64::MAX,

@@ -11,7 +11,7 @@ use warren_machines::metadata::{Checkpoint, Destination, Kind, StreamStart};
 
 use crate::definition::{Address, Bridge, Job, Shovel};
 use crate::end::{Dial, End};
-use crate::ownership::number_of;
+use crate::leases::number_of;
 use crate::port::{Consumer, Error, Message, Port as _, Result, prepend};
 use crate::pump::{Plan, STREAM_OFFSET};
 use crate::run::{Connected, Run};
@@ -142,7 +142,7 @@ async fn connect(run: &Run, dial: Dial<'_>, shovel: &Shovel) -> Result<Connected
         tag: shovel.consumer_tag.clone().unwrap_or_else(default_tag),
         arguments,
         prefetch: shovel.flow.prefetch,
-        owner: None,
+        holder: None,
     };
     let plan = Plan { consumer, delete_after: shovel.delete_after, is_stream };
     Ok(Connected { source, destination, plan, demand: None })
@@ -227,7 +227,7 @@ fn substitute(bridge: &Bridge, name: &str) -> Option<ShortStr> {
     bridge.substitute.as_deref().filter(|(replaced, _)| replaced == name).map(|(_, queue)| ShortStr::cut(queue))
 }
 
-/// The name of the queue in which a shovel collects an exchange's messages. It is the same for every owner.
+/// The name of the queue in which a shovel collects an exchange's messages. It is the same for every holder.
 fn own_queue(dial: Dial<'_>, bridge: &Bridge, shovel: &Shovel, source: &End) -> ShortStr {
     // Other clusters may have the same shovel. A forced recovery only appends to the cluster's id.
     let catalog = dial.context.catalog();

@@ -1,4 +1,4 @@
-//! The shell of [`Ownership`]: runs the bridges that belong to this node, on a thread of their own.
+//! The shell of [`Leases`]: runs the bridges that belong to this node, on a thread of their own.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -15,7 +15,7 @@ use warren_session::session::host::Shared;
 
 use crate::attempts;
 use crate::context::Context;
-use crate::ownership::{Effect, Facts, Ownership};
+use crate::leases::{Effect, Facts, Leases};
 use crate::run::Run;
 use crate::status::{Report, Status};
 
@@ -33,7 +33,7 @@ struct Board {
     reports: BTreeMap<u64, Report>,
     restarts: BTreeSet<String>,
     is_stopping: bool,
-    has_claims: bool,
+    has_leases: bool,
 }
 
 impl Bridges {
@@ -58,9 +58,9 @@ impl Bridges {
             }
         };
         drop(timeout(within, stopped).await);
-        // Without a majority no claim can be released. The others take them anyway once this node is gone.
+        // Without a majority no lease can be released. The others take them anyway once this node is gone.
         let released = async {
-            while self.board().has_claims {
+            while self.board().has_leases {
                 sleep(TICK / 4).await;
             }
         };
@@ -82,27 +82,26 @@ impl Bridges {
 
     async fn supervise(self, context: Rc<Context>) {
         let Shared { directory, metadata, .. } = &*context.shared;
-        let mut ownership =
-            Ownership::new(NodeIncarnation { node: directory.node(), incarnation: directory.incarnation() });
+        let mut leases = Leases::new(NodeIncarnation { node: directory.node(), incarnation: directory.incarnation() });
         let (mut stops, ended) = (BTreeMap::new(), Rc::new(RefCell::new(Vec::new())));
         loop {
             let (began, now_ms) = (Instant::now(), clock::now_ms());
             for number in ended.take() {
-                ownership.on_ended(number);
+                leases.on_ended(number);
                 stops.remove(&number);
                 self.board().reports.remove(&number);
             }
-            std::mem::take(&mut self.board().restarts).iter().for_each(|key| ownership.restart(key));
+            std::mem::take(&mut self.board().restarts).iter().for_each(|key| leases.restart(key));
             let is_retiring = self.board().is_stopping || metadata.is_stalled(now_ms);
             let leads = &|group| directory.leads(group);
             let facts =
                 Facts { now_ms, catalog: context.catalog(), reachable: directory.reachable(), leads, is_retiring };
-            for effect in ownership.decide(&facts) {
+            for effect in leases.decide(&facts) {
                 match effect {
                     Effect::Submit(change) => context.spawn(metadata.ask(*change), || {}),
                     Effect::Start(assignment) => {
                         let (number, (stop, stop_rx), ended) =
-                            (assignment.owner.bridge, watch::channel(None), Rc::clone(&ended));
+                            (assignment.holder.bridge, watch::channel(None), Rc::clone(&ended));
                         let run = Run::new(Rc::clone(&context), *assignment, stop_rx);
                         stops.insert(number, stop);
                         self.board().reports.insert(number, run.report.clone());
@@ -120,7 +119,7 @@ impl Bridges {
                     }
                 }
             }
-            self.board().has_claims = ownership.has_claims();
+            self.board().has_leases = leases.has_leases();
             let version = facts.catalog.routing_version();
             context.routing_version.send_if_modified(|known| std::mem::replace(known, version) != version);
             context.decided.notify_waiters();

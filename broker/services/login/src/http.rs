@@ -5,7 +5,7 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use warren_config::Secret;
 use warren_config::auth::{HttpService, Method};
-use warren_machines::auth::{BackendKind, Claim, Denial, Principal, Question, Remote, Rights};
+use warren_machines::auth::{BackendKind, Credentials, Denial, Principal, Question, Remote, Rights};
 use warren_session::logins::{Backend, Inquiry, Trace};
 
 use crate::web::{self, Client};
@@ -54,19 +54,19 @@ impl Service {
         answer
     }
 
-    async fn log_in(&self, claim: &Claim, trace: &Trace) -> Result<Principal, Denial> {
-        if !(1..=NAME_BYTES_MAX).contains(&claim.user.len()) || claim.user.contains(char::is_control) {
+    async fn log_in(&self, credentials: &Credentials, trace: &Trace) -> Result<Principal, Denial> {
+        if !(1..=NAME_BYTES_MAX).contains(&credentials.user.len()) || credentials.user.contains(char::is_control) {
             return Err(Denial::Refused("the name is empty, too long, or has a control character".into()));
         }
-        let password = claim.password.as_ref().map(|password| str::from_utf8(&password.0)).transpose();
+        let password = credentials.password.as_ref().map(|password| str::from_utf8(&password.0)).transpose();
         let password = password.map_err(|_| Denial::Refused("the password is not UTF-8".into()))?;
         // Many web frameworks drop empty parameters, and a missing password stands for a verified certificate.
         if password.is_some_and(|password| password.trim_matches(|c: char| c <= ' ').is_empty()) {
             return Err(Denial::Refused("the password is empty".into()));
         }
-        let mut fields = vec![("username", claim.user.as_str())];
+        let mut fields = vec![("username", credentials.user.as_str())];
         fields.extend(password.map(|password| ("password", password)));
-        fields.extend(claim.client_id.as_deref().map(|id| ("client_id", id)));
+        fields.extend(credentials.client_id.as_deref().map(|id| ("client_id", id)));
         let tags = self.request(&self.options.user_url, &fields, trace).await.map_err(|denial| match denial {
             Denial::Disclosed(reason) if password.is_some_and(|password| quotes(&reason, password)) => {
                 Denial::Refused("the service denies it".into())
@@ -75,13 +75,13 @@ impl Service {
             other => other,
         })?;
         Ok(Principal {
-            name: claim.user.as_str().into(),
+            name: credentials.user.as_str().into(),
             authn: BackendKind::Http,
             external_tags: tags.split_whitespace().map(str::to_lowercase).collect(),
             expires_ms: None,
             rights: Rights::Remote(Remote {
                 backend: BackendKind::Http,
-                subject: claim.client_id.as_deref().unwrap_or_default().to_owned(),
+                subject: credentials.client_id.as_deref().unwrap_or_default().to_owned(),
                 password: None,
                 allows_resources: false,
                 allows_topics: false,
@@ -131,13 +131,21 @@ fn quotes(reason: &str, password: &str) -> bool {
 }
 
 impl Backend for Service {
-    fn authenticate<'a>(&'a self, claim: &'a Claim, trace: &'a Trace) -> BoxFuture<'a, Result<Principal, Denial>> {
-        Box::pin(self.log_in(claim, trace))
+    fn authenticate<'a>(
+        &'a self,
+        credentials: &'a Credentials,
+        trace: &'a Trace,
+    ) -> BoxFuture<'a, Result<Principal, Denial>> {
+        Box::pin(self.log_in(credentials, trace))
     }
 
     /// As in RabbitMQ, the service sees the login too, but gives no tags.
-    fn authorize<'a>(&'a self, claim: &'a Claim, trace: &'a Trace) -> BoxFuture<'a, Result<Principal, Denial>> {
-        Box::pin(async move { Ok(Principal { external_tags: Vec::new(), ..self.log_in(claim, trace).await? }) })
+    fn authorize<'a>(
+        &'a self,
+        credentials: &'a Credentials,
+        trace: &'a Trace,
+    ) -> BoxFuture<'a, Result<Principal, Denial>> {
+        Box::pin(async move { Ok(Principal { external_tags: Vec::new(), ..self.log_in(credentials, trace).await? }) })
     }
 
     fn ask<'a>(&'a self, inquiry: &'a Inquiry, trace: &'a Trace) -> BoxFuture<'a, Result<(), Denial>> {

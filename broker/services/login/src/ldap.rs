@@ -14,7 +14,7 @@ use ldap3::Scope;
 use warren_config::auth::ldap::{ANONYMOUS, AS_USER, Ldap as Options, Parsed, Query};
 use warren_config::{Config, Secret};
 use warren_machines::auth::Denial::{Failed, Refused};
-use warren_machines::auth::{BackendKind, Claim, Denial, Password, Principal, Question, Remote, Rights};
+use warren_machines::auth::{BackendKind, Credentials, Denial, Password, Principal, Question, Remote, Rights};
 use warren_session::logins::{Backend, Inquiry, Trace, is_same_in_directory};
 
 use self::directory::{Account, Directory, Search};
@@ -41,14 +41,24 @@ pub(crate) struct Ldap {
 }
 
 impl Backend for Ldap {
-    fn authenticate<'a>(&'a self, claim: &'a Claim, trace: &'a Trace) -> BoxFuture<'a, Result<Principal, Denial>> {
-        Box::pin(async { self.log_in(&mut self.pool.lease(trace), &claim.user, claim.password.as_ref(), trace).await })
+    fn authenticate<'a>(
+        &'a self,
+        credentials: &'a Credentials,
+        trace: &'a Trace,
+    ) -> BoxFuture<'a, Result<Principal, Denial>> {
+        Box::pin(async {
+            self.log_in(&mut self.pool.lease(trace), &credentials.user, credentials.password.as_ref(), trace).await
+        })
     }
 
-    fn authorize<'a>(&'a self, claim: &'a Claim, trace: &'a Trace) -> BoxFuture<'a, Result<Principal, Denial>> {
+    fn authorize<'a>(
+        &'a self,
+        credentials: &'a Credentials,
+        trace: &'a Trace,
+    ) -> BoxFuture<'a, Result<Principal, Denial>> {
         // Another backend's password goes to the directory only if the queries need it.
-        let password = claim.password.as_ref().filter(|_| self.options.other_bind == AS_USER);
-        Box::pin(async move { self.log_in(&mut self.pool.lease(trace), &claim.user, password, trace).await })
+        let password = credentials.password.as_ref().filter(|_| self.options.other_bind == AS_USER);
+        Box::pin(async move { self.log_in(&mut self.pool.lease(trace), &credentials.user, password, trace).await })
     }
 
     fn ask<'a>(&'a self, inquiry: &'a Inquiry, trace: &'a Trace) -> BoxFuture<'a, Result<(), Denial>> {

@@ -12,7 +12,7 @@ use jsonwebtoken::Algorithm;
 use jsonwebtoken::errors::ErrorKind;
 use serde_json::{Map, Value};
 use warren_config::auth::oauth2::OAuth2;
-use warren_machines::auth::{Claim, Denial, Principal, is_token};
+use warren_machines::auth::{Credentials, Denial, Principal, is_token};
 use warren_session::logins::{Backend, Trace};
 
 pub use self::discovery::{Endpoints, client, discover, discovery_url};
@@ -107,8 +107,12 @@ impl Tokens {
 }
 
 impl Backend for Tokens {
-    fn authenticate<'a>(&'a self, claim: &'a Claim, trace: &'a Trace) -> BoxFuture<'a, Result<Principal, Denial>> {
-        let token = claim.password.as_ref().and_then(|password| str::from_utf8(&password.0).ok());
+    fn authenticate<'a>(
+        &'a self,
+        credentials: &'a Credentials,
+        trace: &'a Trace,
+    ) -> BoxFuture<'a, Result<Principal, Denial>> {
+        let token = credentials.password.as_ref().and_then(|password| str::from_utf8(&password.0).ok());
         Box::pin(self.check(token.unwrap_or_default(), trace))
     }
 }

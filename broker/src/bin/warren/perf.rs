@@ -29,9 +29,9 @@ fn measure(args: Vec<OsString>) -> Result<(), Error> {
     if options.check {
         return warren_perf::check::run(options, &mut io::stdout());
     }
-    if let Some(size) = options.crowd {
+    if let Some(size) = options.fleet {
         warren_directory::files::raise_limit();
-        return warren_perf::crowd::run(options, size, &mut io::stdout());
+        return warren_perf::fleet::run(options, size, &mut io::stdout());
     }
     let report = warren_perf::measure(&options)?;
     let mut json = serde_json::to_vec_pretty(&report).map_err(io::Error::from)?;

@@ -1,12 +1,12 @@
 //! `--check`: clients work through all nodes of a broker while faults come and go, and every message is accounted for.
 //!
 //! ```text
-//! declare -> for each fault: cause it, wait for the clients, mend it, wait again, print their pause
+//! declare -> for each fault: cause it, wait for the clients, repair it, wait again, print their pause
 //!         -> stop the publishers, let the consumers catch up -> print the account
 //! ```
 //!
 //! It knows nothing of the broker but its addresses and the commands of `--fault`. A fault that was caused is always
-//! mended, also after an error or a signal.
+//! repaired, also after an error or a signal.
 
 use std::{
     io::Write,
@@ -40,7 +40,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// By this time after a change, the confirms and deliveries that were on their way before it have arrived.
 const IN_FLIGHT: Duration = Duration::from_secs(1);
 
-/// A fault is mended after this long even if clients still wait, as they do when no majority is left.
+/// A fault is repaired after this long even if clients still wait, as they do when no majority is left.
 const FAULT_MAX: Duration = Duration::from_secs(15);
 
 /// What the run and its clients share.
@@ -54,8 +54,8 @@ struct State {
     history: History,
     /// The publishers, then the consumers.
     watches: Vec<Watch>,
-    /// The number of faults that have been mended. When it rises, clients that failed over return to their own node.
-    mended: u32,
+    /// The number of faults that have been repaired. When it rises, clients that failed over return to their own node.
+    repaired: u32,
     /// Publishers send no new messages, because the time is over or a signal has arrived.
     is_ending: bool,
     /// The number of signals so far.
@@ -108,7 +108,7 @@ impl Shared {
 /// signal also ends the wait for missing messages.
 ///
 /// Fails with [`Error::Violations`] if the broker broke a guarantee, and with [`Error::Stalled`] if clients do not go
-/// on within `--stall` seconds after a fault was mended.
+/// on within `--stall` seconds after a fault was repaired.
 pub fn run(options: Options, out: &mut impl Write) -> Result<(), Error> {
     let runtime = super::runtime(options.threads)?;
     let state = Mutex::default();
@@ -165,7 +165,7 @@ async fn work(shared: &Shared, out: &mut impl Write) -> Result<(), Error> {
     let (began, length) = (Instant::now(), Duration::from_secs_f64(options.seconds));
     let (faults, _) = options.fault.as_chunks::<3>();
     let width = faults.iter().map(|[name, ..]| name.chars().count()).max().unwrap_or(0);
-    for (count, [name, cause, mend]) in (1..).zip(faults.iter().cycle()) {
+    for (count, [name, cause, repair]) in (1..).zip(faults.iter().cycle()) {
         shared.clients_go_on(options.stall()).await?;
         if shared.state().is_ending {
             break;
@@ -177,14 +177,14 @@ async fn work(shared: &Shared, out: &mut impl Write) -> Result<(), Error> {
             // Clients that still wait show in the pause.
             let _waiting = shared.clients_go_on(FAULT_MAX).await;
         }
-        caused.and(shell(mend).await)?;
+        caused.and(shell(repair).await)?;
         let went_on = shared.clients_go_on(options.stall()).await;
         writeln!(out, "{at_s:>4} s  {name:<width$}  {}", pauses(&shared.state().watches))?;
         went_on?;
         if (options.once && count == faults.len()) || (!options.once && began.elapsed() >= length) {
             return Ok(());
         }
-        shared.state().mended += 1;
+        shared.state().repaired += 1;
     }
     let left = length.saturating_sub(began.elapsed());
     shared.until(left, |state| state.is_ending).await;

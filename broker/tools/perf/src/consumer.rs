@@ -6,7 +6,7 @@ use warren_codec::amqp091::Method;
 
 use crate::amqp10::{self, receiver::Receiver};
 use crate::connection::{self, GOODBYE, Stop};
-use crate::meter::{Figures, Meter, now_ns};
+use crate::meter::{Meter, MetricGroup, now_ns};
 use crate::options::{Options, Protocol};
 use crate::template::{Template, stamp_of};
 use crate::{Error, topology::consume, unexpected};
@@ -86,7 +86,7 @@ impl Consumer {
         }
     }
 
-    fn read(&mut self, Figures { totals, deliver_latencies, .. }: &mut Figures) -> Result<(), Error> {
+    fn read(&mut self, MetricGroup { totals, deliver_latencies, .. }: &mut MetricGroup) -> Result<(), Error> {
         let now = now_ns();
         while let Some((tag, redelivered)) = self.next_delivery(|stamp| deliver_latencies.record(stamp, now))? {
             totals.consumed.add(1, now);

@@ -10,8 +10,8 @@
 //!              each counts into its own Meter; run reads them every second and at the end -> report
 //! ```
 //!
-//! With `--check` it does not measure, but accounts for every message while nodes fail: see [`check`]. With `--crowd` it
-//! plays many idle devices: see [`crowd`].
+//! With `--check` it does not measure, but accounts for every message while nodes fail: see [`check`]. With `--fleet` it
+//! plays many idle devices: see [`fleet`].
 //!
 //! It is independent of Warren and relies only on the protocol and RabbitMQ's documentation of it.
 
@@ -23,7 +23,7 @@ mod amqp10;
 pub mod check;
 mod connection;
 mod consumer;
-pub mod crowd;
+pub mod fleet;
 mod latency;
 mod meter;
 mod mqtt;

@@ -12,18 +12,18 @@ pub(super) fn now_ns() -> u64 {
         .map_or(0, |passed| u64::try_from(passed.as_nanos()).unwrap_or(u64::MAX))
 }
 
-/// Clones share their figures.
+/// Clones share their metrics.
 #[derive(Clone, Default)]
-pub(super) struct Meter(Arc<Mutex<Figures>>);
+pub(super) struct Meter(Arc<Mutex<MetricGroup>>);
 
 impl Meter {
-    pub(super) fn lock(&self) -> MutexGuard<'_, Figures> {
+    pub(super) fn lock(&self) -> MutexGuard<'_, MetricGroup> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 #[derive(Default)]
-pub(super) struct Figures {
+pub(super) struct MetricGroup {
     pub(super) totals: Totals,
     pub(super) confirm_latencies: Latencies,
     pub(super) deliver_latencies: Latencies,

@@ -122,12 +122,12 @@ pub struct Options {
     #[arg(long, value_name = "N", conflicts_with_all = ["publish_only", "check"])]
     pub ahead: Option<u32>,
     /// MQTT: do not measure messages, but how long N devices with clean sessions take to connect and subscribe, at first
-    /// and whenever their node dies. They stay for --seconds. Several processes can share a crowd
+    /// and whenever their node dies. They stay for --seconds. Several processes can share a fleet
     #[arg(long, value_name = "N", conflicts_with_all = [
         "publishers", "consumers", "queues", "persistent", "rate", "messages", "warmup", "publish_only", "ahead", "check",
         "watch", "json",
     ])]
-    pub crowd: Option<u32>,
+    pub fleet: Option<u32>,
 
     /// Do not measure, but check that no confirmed message is lost, doubled or reordered. Clients fail over to the next
     /// --uri, and messages are persistent. With MQTT, sessions are, and each topic has one consumer
@@ -135,8 +135,8 @@ pub struct Options {
         "fanout", "topic_bindings", "no_ack", "messages", "warmup", "publish_only", "drain", "watch", "json",
     ])]
     pub check: bool,
-    /// With --check: a fault, with the shell commands that cause and mend it. Given several times, faults take turns
-    #[arg(long, num_args = 3, value_names = ["NAME", "CAUSE", "MEND"], requires = "check")]
+    /// With --check: a fault, with the shell commands that cause and repair it. Given several times, faults take turns
+    #[arg(long, num_args = 3, value_names = ["NAME", "CAUSE", "REPAIR"], requires = "check")]
     pub fault: Vec<String>,
     /// With --fault: cause each fault once, however long that takes
     #[arg(long, requires = "fault", conflicts_with = "seconds")]
@@ -259,8 +259,8 @@ impl Options {
             }
             self.confirm = if self.qos == 0 { 0 } else { self.confirm };
             self.persistent |= self.check;
-        } else if self.ahead.or(self.crowd).is_some() {
-            return usage("--ahead and --crowd need an mqtt:// URI");
+        } else if self.ahead.or(self.fleet).is_some() {
+            return usage("--ahead and --fleet need an mqtt:// URI");
         }
         if self.protocol == Protocol::Amqp10 {
             if self.get {

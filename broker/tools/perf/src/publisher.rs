@@ -7,7 +7,7 @@ use warren_client::{Connection, Event};
 use warren_codec::amqp091::Method;
 
 use crate::connection::{self, GOODBYE, Stop};
-use crate::meter::{Figures, Meter, now_ns};
+use crate::meter::{Meter, MetricGroup, now_ns};
 use crate::mqtt::sender::Arrivals;
 use crate::options::{Options, Protocol};
 use crate::template::{PUBLISHER_BIT, Template};
@@ -144,7 +144,7 @@ impl Publisher {
         if self.connection.socket.unparsed().is_empty() {
             return Ok(());
         }
-        let (now, Figures { totals, confirm_latencies, .. }) = (now_ns(), &mut *self.meter.lock());
+        let (now, MetricGroup { totals, confirm_latencies, .. }) = (now_ns(), &mut *self.meter.lock());
         let mut confirm = |tag, multiple, is_ack| {
             let window = self.window.as_mut().ok_or_else(|| unexpected("a confirm"))?;
             let count = window.settle(tag, multiple, |stamp| confirm_latencies.record(stamp, now));

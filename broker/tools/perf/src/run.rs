@@ -120,9 +120,9 @@ impl<'a> Benchmark<'a> {
     /// Starts to record latencies, or starts again.
     fn begin(&self) -> Reading {
         let from = self.reading();
-        for mut figures in self.meters.iter().map(Meter::lock) {
-            figures.confirm_latencies.from_ns = from.ns;
-            figures.deliver_latencies.from_ns = if self.options.is_stamped() { from.ns } else { u64::MAX };
+        for mut metrics in self.meters.iter().map(Meter::lock) {
+            metrics.confirm_latencies.from_ns = from.ns;
+            metrics.deliver_latencies.from_ns = if self.options.is_stamped() { from.ns } else { u64::MAX };
         }
         from
     }
@@ -238,9 +238,9 @@ impl<'a> Benchmark<'a> {
     /// The latencies of confirms and of deliveries.
     fn latencies(&self) -> [Option<Summary>; 2] {
         let (mut confirm, mut deliver) = (Latencies::default(), Latencies::default());
-        for figures in self.meters.iter().map(Meter::lock) {
-            confirm.add(&figures.confirm_latencies);
-            deliver.add(&figures.deliver_latencies);
+        for metrics in self.meters.iter().map(Meter::lock) {
+            confirm.add(&metrics.confirm_latencies);
+            deliver.add(&metrics.deliver_latencies);
         }
         [confirm.summary(), deliver.summary()]
     }

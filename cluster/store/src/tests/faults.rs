@@ -1,7 +1,7 @@
 //! The store and the log writer on a [faulty device](super::device), compared with the memory store.
 //!
 //! A seed fixes the requests and the faults. The threads' timing varies, so a failure may need several runs to return.
-//! `STORE_SEEDS=300 cargo test --release --workspace --lib -- faults::` runs more seeds.
+//! `STORE_SEEDS=300 cargo test --workspace --lib -- faults::` runs more seeds.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::AtomicUsize;

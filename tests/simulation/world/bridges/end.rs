@@ -18,7 +18,7 @@ pub(super) struct End {
     node: NodeId,
     key: u64,
     local: Local,
-    /// It stands for another broker, which knows no origins or owners, and does not say which queue refuses.
+    /// It stands for another broker, which knows no origins or leases, and does not say which queue refuses.
     is_remote: bool,
     delay_ms: u64,
     now_ms: u64,
@@ -141,7 +141,7 @@ impl Port for End {
 
     fn send(&mut self, mut command: Command) {
         if let Command::Consume(consumer) = &mut command {
-            consumer.owner.take_if(|_| self.is_remote || self.mutation == Some(Mutation::KeepsOldOwner));
+            consumer.holder.take_if(|_| self.is_remote || self.mutation == Some(Mutation::KeepsOldHolder));
         }
         self.sent.push_back((self.now_ms + self.delay_ms, Sent::Command(command)));
     }

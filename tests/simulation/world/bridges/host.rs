@@ -1,8 +1,8 @@
-//! Stands in for the shells of a node's bridges: performs the effects of the real [`Ownership`], and turns the real [`Pump`].
+//! Stands in for the shells of a node's bridges: performs the effects of the real [`Leases`], and turns the real [`Pump`].
 
 use tokio::sync::{oneshot, watch};
 use warren_bridge::definition::{DeleteAfter, Job};
-use warren_bridge::ownership::{Assignment, Effect, Facts, Ownership, Stop};
+use warren_bridge::leases::{Assignment, Effect, Facts, Leases, Stop};
 use warren_bridge::port::{Consumer, Message};
 use warren_bridge::pump::{Input, Memory, Next, Plan, Pump};
 use warren_cluster::NodeId;
@@ -21,7 +21,7 @@ const HEARTBEATS_MS: u64 = 3_000;
 
 pub(super) struct Host {
     pub(super) own: NodeIncarnation,
-    pub(super) ownership: Ownership,
+    pub(super) leases: Leases,
     pub(super) is_retiring: bool,
     tick_ms: u64,
     run: Option<Run>,
@@ -61,7 +61,7 @@ fn process(world: &World, node: NodeId) -> &NodeProcess {
 
 impl Host {
     pub(super) fn new(own: NodeIncarnation) -> Self {
-        Self { own, ownership: Ownership::new(own), is_retiring: false, tick_ms: 0, run: None }
+        Self { own, leases: Leases::new(own), is_retiring: false, tick_ms: 0, run: None }
     }
 
     pub(super) fn is_pumping(&self) -> bool {
@@ -81,7 +81,7 @@ impl Host {
             world.after_step(node, Ok(()));
         }
         if let Some(run) = self.run.take_if(|run| !run.step(world, node, setup, shared)) {
-            self.ownership.on_ended(run.assignment.owner.bridge);
+            self.leases.on_ended(run.assignment.holder.bridge);
         }
     }
 
@@ -92,7 +92,7 @@ impl Host {
         reachable.retain(|other| *other == node || world.mutation != Some(Mutation::SkipsHandover));
         let leads = &|group| process.directory.leads(group);
         let facts = Facts { now_ms: world.now_ms(), catalog: process.catalog(), reachable, leads, is_retiring };
-        for effect in self.ownership.decide(&facts) {
+        for effect in self.leases.decide(&facts) {
             world.say(|| format!("the bridges of node {node}: {:.150}", format!("{effect:?}")));
             match effect {
                 Effect::Submit(change) => process.ask(*change),
@@ -112,7 +112,7 @@ impl Host {
                     });
                 }
                 Effect::Stop(_, stop) => self.run.iter_mut().for_each(|run| (run.stop, run.wake_ms) = (Some(stop), 0)),
-                Effect::CleanUp(number, ..) => self.ownership.on_ended(number),
+                Effect::CleanUp(number, ..) => self.leases.on_ended(number),
             }
         }
     }
@@ -202,8 +202,8 @@ impl Run {
         let mut open = |is_remote, delay_ms| {
             End::open(world, if is_remote { STEADY_NODE } else { node }, is_remote, delay_ms).with_bug(world.mutation)
         };
-        let owner = Some(self.assignment.owner);
-        let consumer = Consumer { queue: SOURCE.into(), prefetch: setup.prefetch, owner, ..Consumer::default() };
+        let holder = Some(self.assignment.holder);
+        let consumer = Consumer { queue: SOURCE.into(), prefetch: setup.prefetch, holder, ..Consumer::default() };
         Attempt {
             pump: Pump::new(Plan { consumer, delete_after, is_stream: false }, self.memory),
             // A local source is delayed too, so that the faults come while messages move.

@@ -13,7 +13,7 @@
 //!                                               [allowance=N] [link] [device]
 //!                                      credit C N · grant C UPTO [allowance=N] [echo=N] [drain]
 //!                                      cancel C [requeue]
-//!                                      claim C DELIVERY RANGE [acquired=N] [settled] · fenced TERM
+//!                                      receipt C DELIVERY RANGE [acquired=N] [settled] · fenced TERM
 //!                                      received N (the replies to all commands up to number N)
 //!                                      ack|discard|reject|release RANGE[,RANGE]...
 //!                                      modify RANGE [failed] [undeliverable] [at=MS]
@@ -394,7 +394,7 @@ fn push(batch: &mut BatchWriter, command: &str) {
             priority: option(&words, "priority").unwrap_or(0),
             timeout_ms: option(&words, "timeout").unwrap_or(0),
             allowance: option(&words, "allowance"),
-            owner: flag("device").then_some(queue::BridgeOwner { bridge: queue::BridgeOwner::CLIENT, epoch: 1 }),
+            holder: flag("device").then_some(queue::LeaseHolder { bridge: queue::LeaseHolder::CLIENT, epoch: 1 }),
             upto: flag("link").then_some(0),
             ..queue::Attach::default()
         })),
@@ -408,8 +408,8 @@ fn push(batch: &mut BatchWriter, command: &str) {
         "cancel" => {
             batch.push(&Command::Cancel(queue::Cancel { consumer: number(words[1]), requeue: flag("requeue") }));
         }
-        "claim" => {
-            let claims = ranges(words[3]).into_iter().map(|range| queue::Claim {
+        "receipt" => {
+            let receipts = ranges(words[3]).into_iter().map(|range| queue::EarlyReceipt {
                 consumer: number(words[1]),
                 delivery: number(words[2]),
                 message: range.first,
@@ -417,8 +417,8 @@ fn push(batch: &mut BatchWriter, command: &str) {
                 acquired: option(&words, "acquired").unwrap_or(0),
                 is_settled: flag("settled"),
             });
-            let claims = claims.collect();
-            batch.push(&Command::Claims(queue::Claims { claims }));
+            let receipts = receipts.collect();
+            batch.push(&Command::EarlyReceipts(queue::EarlyReceipts { receipts }));
         }
         "fenced" => batch.push(&Command::Fenced(queue::Fenced { term: number(words[1]) })),
         "credit" => {

@@ -7,9 +7,9 @@ use serde::{Deserialize, Serialize};
 use warren_machines::metadata::Catalog;
 use warren_model::name::{ExchangeName, VhostName};
 
-use super::figures::{Churn, ClientGauges, ExchangeMessages, Figures, Logins, Messages, Traffic};
 use super::history::TimeSeries;
 use super::items::{Items, NodeQuota};
+use super::metrics::{Churn, ClientGauges, ExchangeMessages, Logins, Messages, MetricGroup, Traffic};
 use super::session::{SessionReport, Tally};
 
 /// How many login sources are counted separately. All further ones share one entry per protocol.

@@ -6,7 +6,7 @@
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 
-use super::figures::Figures;
+use super::metrics::MetricGroup;
 
 /// The maximum number of samples that a request may ask for.
 const SAMPLES_MAX: u64 = 500;
@@ -68,7 +68,7 @@ fn change(old: u64, new: u64) -> f32 {
     new.wrapping_sub(old).cast_signed() as f32
 }
 
-impl<T: Figures> TimeSeries<T> {
+impl<T: MetricGroup> TimeSeries<T> {
     /// The tick of the last sample in which something had changed; 0 if there was none.
     pub(super) fn changed(&self) -> u64 {
         self.last
@@ -245,7 +245,7 @@ pub struct Sample<T> {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Reading<T> {
     pub now: T,
-    /// Per-second rates over the last sample interval, in the order of [`Figures::NAMES`]. Empty if nothing changed.
+    /// Per-second rates over the last sample interval, in the order of [`MetricGroup::NAMES`]. Empty if nothing changed.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub rates: Vec<f64>,
     /// Past values, newest first. Empty unless samples were requested.
@@ -262,7 +262,7 @@ enum Field {
     Samples(Value),
 }
 
-impl<T: Figures> Reading<T> {
+impl<T: MetricGroup> Reading<T> {
     /// Values without a history.
     pub fn of(now: T) -> Self {
         Self { now, ..Self::default() }
@@ -307,13 +307,13 @@ impl<T: Figures> Reading<T> {
         self.fields().map(|(name, field)| (name.to_owned(), json!(field))).collect()
     }
 
-    /// The rate of the figure `name`, per second.
+    /// The rate of the metric `name`, per second.
     pub fn rate(&self, name: &str) -> f64 {
         T::NAMES.iter().zip(&self.rates).find(|(known, _)| **known == name).map_or(0.0, |(_, rate)| *rate)
     }
 
     /// The value or rate at a JSON path: `X` or `X_details.rate`.
-    pub fn figure(&self, path: &[String]) -> Option<f64> {
+    pub fn metric(&self, path: &[String]) -> Option<f64> {
         match path {
             #[expect(clippy::cast_precision_loss, reason = "to sort by")]
             [name] => Some(self.now.at(T::NAMES.iter().position(|known| known == name)?) as f64),
@@ -348,7 +348,7 @@ impl<T: Figures> Reading<T> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::figures::Lengths;
+    use super::super::metrics::Lengths;
     use super::*;
 
     fn lengths(messages: u64) -> Lengths {

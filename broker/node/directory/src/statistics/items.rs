@@ -9,7 +9,7 @@ use warren_cluster::GroupId;
 use warren_machines::metadata::Catalog;
 use warren_model::name::ExchangeName;
 
-use super::figures::{Figures as _, Messages};
+use super::metrics::{Messages, MetricGroup as _};
 
 /// The number of entries in all [`Items`] that share the limit `MAX`.
 #[derive(Debug, Default)]

@@ -14,8 +14,8 @@ use warren_model::name::VhostName;
 use warren_proto::record::Exit;
 
 use super::Statistics;
-use super::figures::{DeadLettered, Disk, Figures, Lengths, Messages, QueueGauges};
 use super::history::TimeSeries;
+use super::metrics::{DeadLettered, Disk, Lengths, Messages, MetricGroup, QueueGauges};
 use super::session::Pace;
 
 /// The statistics that a queue's leader reports, or a replica that has no leader.

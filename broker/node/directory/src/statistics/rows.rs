@@ -13,7 +13,7 @@ use warren_machines::base::Balance;
 use warren_machines::metadata::Queue;
 use warren_model::name::{ExchangeName, VhostName};
 
-use super::figures::*;
+use super::metrics::*;
 use super::queues::QueueState;
 use super::{Item, Items, LoginSource, QueueReport, Reading, Spans, Statistics, Turnover};
 
@@ -28,7 +28,7 @@ pub enum RowKind {
     Node,
     /// The name and the [`Sums`] of each vhost that has had activity.
     Vhosts,
-    /// The [`QueueFigures`] of each of these queues that the node leads, or has no leader for. An empty list selects all queues.
+    /// The [`QueueMetrics`] of each of these queues that the node leads, or has no leader for. An empty list selects all queues.
     Queues(Vec<GroupId>),
     /// The entries of [`Statistics::exchanges`].
     Exchanges { vhost: Option<String>, name: Option<String> },
@@ -68,12 +68,12 @@ impl Sums {
 }
 
 /// Exchange statistics by vhost and name.
-pub type ExchangeFigures = FxHashMap<(VhostName, ExchangeName), Reading<ExchangeMessages>>;
+pub type ExchangeMetrics = FxHashMap<(VhostName, ExchangeName), Reading<ExchangeMessages>>;
 
 /// A queue's statistics, with their history.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub struct QueueFigures {
+pub struct QueueMetrics {
     pub group: GroupId,
     /// The queue's message counters since the leader's replica started.
     #[serde(skip_serializing_if = "is_default")]
@@ -108,7 +108,7 @@ impl Statistics {
         match kind {
             RowKind::Node => json([self.node(spans)]),
             RowKind::Vhosts => json(self.vhosts(spans)),
-            RowKind::Queues(groups) => json(self.queue_figures(groups, spans)),
+            RowKind::Queues(groups) => json(self.queue_metrics(groups, spans)),
             RowKind::Exchanges { vhost, name } => json(self.exchanges(vhost.as_deref(), name.as_deref(), spans)),
             RowKind::Channel { session, number } => {
                 let items = || Some(self.clients().connections.get(session)?.channels.get(number)?.items.clone());
@@ -168,13 +168,13 @@ impl Statistics {
     }
 
     /// The statistics of the queues in `groups` that have reported here. An empty `groups` selects all queues.
-    pub fn queue_figures(&self, groups: &[GroupId], spans: Spans) -> Vec<QueueFigures> {
+    pub fn queue_metrics(&self, groups: &[GroupId], spans: Spans) -> Vec<QueueMetrics> {
         let groups = if groups.is_empty() { &self.groups(|_| true) } else { groups };
         let (clock, spans) = (self.clock(), spans.for_rows(groups.len()));
         self.read_queues(groups, |state| {
             let changed = state.messages.changed().max(state.lengths.changed()) * clock.interval_ms;
             let idle_since_ms = changed.max(state.since_ms);
-            QueueFigures {
+            QueueMetrics {
                 group: state.queue.group,
                 messages: state.messages.read(clock, spans.msg_rates),
                 lengths: state.lengths.read(clock, spans.lengths),
@@ -219,7 +219,7 @@ impl Statistics {
     }
 
     /// The exchanges that clients of this node have published to, optionally filtered by vhost and name.
-    pub fn exchanges(&self, vhost: Option<&str>, name: Option<&str>, spans: Spans) -> ExchangeFigures {
+    pub fn exchanges(&self, vhost: Option<&str>, name: Option<&str>, spans: Spans) -> ExchangeMetrics {
         let (clock, clients) = (self.clock(), self.clients());
         let in_vhost = clients.exchanges.iter().filter(|((of, _), _)| vhost.is_none_or(|vhost| *of == *vhost));
         let wanted = in_vhost.filter(|((_, of), _)| name.is_none_or(|name| *of == *name));

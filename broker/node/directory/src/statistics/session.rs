@@ -9,8 +9,8 @@ use warren_machines::client::ChannelId;
 use warren_machines::metadata::Kind;
 use warren_model::name::{ExchangeName, UserName, VhostName};
 
-use super::figures::{Churn, ClientGauges, ExchangeMessages, Figures, Logins, Messages, Traffic};
 use super::items::{Item, Items, SessionQuota};
+use super::metrics::{Churn, ClientGauges, ExchangeMessages, Logins, Messages, MetricGroup, Traffic};
 
 /// The reporting interval.
 const PERIOD_MS: u64 = 1_000;

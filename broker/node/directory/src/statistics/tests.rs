@@ -148,7 +148,7 @@ fn a_queue_is_counted_only_by_its_leader() {
     assert_eq!(node(&statistics), (12, 2, 2));
     first.note(&one, 1_001, || of(6, 1_010));
     statistics.sample(Clock { tick: 9, interval_ms: 5_000 }, Host::default(), &view.catalog());
-    let rows = statistics.queue_figures(&[1], Spans::default());
+    let rows = statistics.queue_metrics(&[1], Spans::default());
     assert_eq!(rows[0].messages.now.publish, 1_010);
     assert_eq!(rows[0].messages.rates[0], 2.0, "what came before it was led from here is no change");
     first.step_down(1);

@@ -24,7 +24,7 @@ pub trait Layer {
     fn read(&mut self, below: Stack<'_>, input: &mut BytesMut) -> io::Result<usize>;
 
     /// Writes its own pending bytes and a first part of `output`, which may be empty. Returns the length of that part only
-    /// when the operating system has all of its encoding, because receipts count these bytes. Until then, each call has an
+    /// when the operating system has all of its encoding, because a delivery counts as sent by these bytes. Until then, each call has an
     /// output that begins with the same bytes. Returns 0 if neither it nor a layer below has anything to write.
     fn write(&mut self, below: Stack<'_>, output: &[IoSlice<'_>]) -> io::Result<usize>;
 

@@ -19,7 +19,7 @@ use super::{AlarmsChanged, ConnectionActor, Describe};
 
 /// A connection that does not answer within this time is missing in the listing.
 const DESCRIBE_TIMEOUT: Duration = Duration::from_secs(2);
-/// So many connections are asked at a time, so that the queues on their threads do not wait behind a whole crowd.
+/// So many connections are asked at a time, so that the queues on their threads do not wait behind a whole fleet.
 const DESCRIBED_AT_ONCE: usize = 2_048;
 /// How often a node that stops checks whether its connections have ended.
 const CLOSE_POLL: Duration = Duration::from_millis(20);

@@ -30,8 +30,7 @@ use warren_machines::metadata::arguments::DeadLetterStrategy;
 use warren_machines::metadata::{Catalog, Lease, Purpose, Queue, View};
 use warren_model::exchange::TURN_STEPS_MAX;
 use warren_proto::record::{BatchWriter, Command, Exit, NumberRange, Origin, SessionId};
-use warren_session::session::leaders::Leaders;
-use warren_session::session::{OutputBacklog, Queues};
+use warren_session::session::{Leaders, OutputBacklog, Queues};
 
 use self::lanes::{Answer, Lanes};
 pub use self::outgoing::Revived;

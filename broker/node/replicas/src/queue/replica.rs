@@ -391,7 +391,7 @@ impl QueueReplica {
             self.session_checks_ms.retain(|at_ms| *at_ms > now_ms);
             self.check_sessions(None);
         }
-        self.expire_cuts(now_ms);
+        self.expire_backups(now_ms);
         if self.role == Role::Leader {
             self.with_driver(|driver, replica| driver.wake(replica, now_ms));
         }
@@ -503,7 +503,7 @@ impl QueueReplica {
         self.utilisation.note(has_waiting_messages, now_ms);
         if self.role == Role::Leader {
             self.is_level = true;
-            self.watch_cuts(now_ms);
+            self.watch_backups(now_ms);
             self.report(now_ms);
         } else {
             self.report_without_leader(now_ms);

@@ -11,7 +11,7 @@ use warren_model::amqp10::message::Incoming;
 use warren_model::message::Invalid;
 use warren_model::message::format::Head;
 use warren_model::types::{Table, peek_properties};
-use warren_proto::queue::BridgeOwner;
+use warren_proto::queue::LeaseHolder;
 use warren_proto::record::{Delivery, Outcome as Settlement, Publish};
 
 use super::{Outgoing, Queues, Received, unavailable};
@@ -329,9 +329,9 @@ impl State {
         tag: &str,
         options: (u16, Table),
         is_mover: bool,
-        owner: Option<BridgeOwner>,
+        holder: Option<LeaseHolder>,
     ) -> Result<Arc<Queue>, Refusal> {
-        let consume = Consume { prefetch: options.0, is_mover, arguments: options.1, owner, ..Consume::default() };
+        let consume = Consume { prefetch: options.0, is_mover, arguments: options.1, holder, ..Consume::default() };
         let id = self.session.consume(self.channel()?, queue, tag, consume)?;
         let queue = Arc::clone(self.session.catalog().expect_queue(self.session.vhost(), queue)?);
         (self.consumer, self.is_cancelling) = (Some((id, queue.kind)), false);

@@ -21,7 +21,7 @@ use tokio::time::{Instant, timeout_at};
 use warren_cluster::admission::source_of;
 use warren_cluster::metrics::register;
 use warren_directory::contain::contain_future;
-use warren_machines::auth::{BackendKind, Claim, Denial, Principal};
+use warren_machines::auth::{BackendKind, Credentials, Denial, Principal};
 
 use super::{Backend, Inquiry, Trace};
 
@@ -205,14 +205,20 @@ impl Gate {
     }
 
     /// `is_proven`: another backend has authenticated the user.
-    pub(super) async fn log_in(&self, claim: &Claim, is_proven: bool, trace: &Trace) -> Result<Principal, Denial> {
-        // Only the HTTP service is told the client id, so for the others a crowd with one password is one login.
-        let client_id = claim.client_id.as_ref().filter(|_| self.kind == BackendKind::Http);
-        let key = self.key((is_proven, &claim.user, &claim.password, client_id), trace);
-        let line = self.digest(source_of(claim.peer))[0];
-        let (backend, claim, trace) = (Arc::clone(&self.backend), claim.clone(), trace.clone());
+    pub(super) async fn log_in(
+        &self,
+        credentials: &Credentials,
+        is_proven: bool,
+        trace: &Trace,
+    ) -> Result<Principal, Denial> {
+        // Only the HTTP service is told the client id, so for the others a fleet with one password is one login.
+        let client_id = credentials.client_id.as_ref().filter(|_| self.kind == BackendKind::Http);
+        let key = self.key((is_proven, &credentials.user, &credentials.password, client_id), trace);
+        let line = self.digest(source_of(credentials.peer))[0];
+        let (backend, credentials, trace) = (Arc::clone(&self.backend), credentials.clone(), trace.clone());
         let call = async move {
-            if is_proven { backend.authorize(&claim, &trace) } else { backend.authenticate(&claim, &trace) }.await
+            if is_proven { backend.authorize(&credentials, &trace) } else { backend.authenticate(&credentials, &trace) }
+                .await
         };
         self.answer(&self.logins, line, key, Box::pin(call)).await
     }

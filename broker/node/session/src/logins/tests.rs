@@ -18,7 +18,11 @@ struct Server {
 }
 
 impl Backend for Server {
-    fn authenticate<'a>(&'a self, claim: &'a Claim, _: &'a Trace) -> BoxFuture<'a, Result<Principal, Denial>> {
+    fn authenticate<'a>(
+        &'a self,
+        credentials: &'a Credentials,
+        _: &'a Trace,
+    ) -> BoxFuture<'a, Result<Principal, Denial>> {
         self.calls.fetch_add(1, Relaxed);
         let remote = Remote {
             backend: Http,
@@ -27,9 +31,9 @@ impl Backend for Server {
             allows_resources: false,
             allows_topics: false,
         };
-        let local = Principal::local(claim.user.as_str().into());
+        let local = Principal::local(credentials.user.as_str().into());
         Box::pin(async move {
-            match &claim.password.as_ref().expect("the tests give one").0[..] {
+            match &credentials.password.as_ref().expect("the tests give one").0[..] {
                 b"far" => Ok(Principal { authn: Http, rights: Rights::Remote(remote), ..local }),
                 b"local" | b"hang" => std::future::pending().await,
                 _ => Err(Denial::Refused("no\nway".into())),
@@ -77,7 +81,13 @@ impl Node {
         self.logins
             .log_in(
                 &self.view,
-                &Claim { peer: [10, 0, 0, 1].into(), user: user.into(), password, is_http: false, client_id: None },
+                &Credentials {
+                    peer: [10, 0, 0, 1].into(),
+                    user: user.into(),
+                    password,
+                    is_http: false,
+                    client_id: None,
+                },
             )
             .await
     }

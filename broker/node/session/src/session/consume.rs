@@ -14,7 +14,7 @@ use warren_model::types::Table;
 use warren_proto::queue;
 use warren_proto::record::{Command, Outcome};
 
-use super::io::Receipt;
+use super::io::SentDelivery;
 use super::limits::CONSUMER_BYTES;
 use super::operation::Asked;
 use super::stream::StreamOptions;
@@ -41,7 +41,7 @@ pub struct Consume {
     /// See [`queue::Attach::expressions`].
     pub expressions: Bytes,
     /// Set for the consumer of a bridge.
-    pub owner: Option<queue::BridgeOwner>,
+    pub holder: Option<queue::LeaseHolder>,
 }
 
 /// One consumer of a session.
@@ -141,7 +141,7 @@ impl Session {
             expressions: consume.expressions,
             upto: consume.has_link_credit.then_some(0),
             is_mover: consume.is_mover,
-            owner: consume.owner,
+            holder: consume.holder,
             speculates: self.queues.speculates,
             ..queue::Attach::default()
         };
@@ -243,7 +243,7 @@ impl Session {
     }
 
     /// Records that a delivery was written to the client: settles it if it needs no ack, and lets its queue send more.
-    pub(super) fn delivered(&mut self, Receipt { consumer, group, message, len }: Receipt) {
+    pub(super) fn delivered(&mut self, SentDelivery { consumer, group, message, len }: SentDelivery) {
         if let Some(message) = message {
             self.queues.settle(Outcome::Ack, group, message, consumer, self.now_ms);
         }

@@ -19,9 +19,8 @@ use warren_machines::metadata::Change;
 use warren_proto::record::SessionId;
 
 use super::counts::OtherNodes;
-use super::leaders::Leaders;
 use super::renewal::backends;
-use super::{Completion, Drive as _, Effect, Endpoints, Limits, Neighbours, Protocol, Session, catch_up};
+use super::{Completion, Drive as _, Effect, Endpoints, Leaders, Limits, Neighbours, Protocol, Session, catch_up};
 use crate::logins::{PATIENCE, Trace};
 
 /// The parts of a node that its sessions use.
@@ -107,14 +106,14 @@ impl Host {
                 let count = shared.other_nodes.count(session.vhost.clone(), session.account_name());
                 Box::pin(count.map(move |count| Completion::CountConnections(channel, count)))
             }
-            Effect::LogIn(claim) => {
+            Effect::LogIn(credentials) => {
                 let (logins, view) = logins();
-                Box::pin(async move { Completion::LogIn(logins.log_in(&view, &claim).await.map(Arc::new)) })
+                Box::pin(async move { Completion::LogIn(logins.log_in(&view, &credentials).await.map(Arc::new)) })
             }
-            Effect::Renew(pair, claim) => {
+            Effect::Renew(pair, credentials) => {
                 let (logins, view) = logins();
                 Box::pin(async move {
-                    let result = logins.try_pair(&view, pair, &claim, &Trace::default()).await;
+                    let result = logins.try_pair(&view, pair, &credentials, &Trace::default()).await;
                     Completion::Renew(result.map(Arc::new).map_err(|(by, denial)| format!("{}: {denial}", by.name())))
                 })
             }

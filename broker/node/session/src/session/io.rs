@@ -17,7 +17,7 @@ use super::{Consumer, Phase, Session};
 
 /// A delivery on its way to the client.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Receipt {
+pub(super) struct SentDelivery {
     pub(super) consumer: u32,
     pub(super) group: u64,
     /// The message's number in the queue. Only set if writing it to the socket acknowledges it (no-ack).
@@ -32,7 +32,7 @@ pub(super) struct Io {
     pub(super) output: Output,
     pub(super) traffic: Traffic,
     /// The deliveries in the output, each with the value that `traffic.send_oct` has once it is written.
-    deliveries: VecDeque<(u64, Receipt)>,
+    deliveries: VecDeque<(u64, SentDelivery)>,
     /// The same for direct replies. Each counts towards the client's limit for unread replies until it is dropped.
     replies: VecDeque<(u64, CountGuard)>,
     /// The last turn stopped before the end of the input.
@@ -245,10 +245,10 @@ impl Session {
 
     /// Has the queue told when the delivery at the end of the output is written. Without output, it is passed on already.
     #[inline]
-    pub(super) fn track_delivery(&mut self, receipt: Receipt) {
+    pub(super) fn track_delivery(&mut self, sent: SentDelivery) {
         match self.io.output.is_empty() {
-            true => self.delivered(receipt),
-            false => self.io.deliveries.push_back((self.output_end(), receipt)),
+            true => self.delivered(sent),
+            false => self.io.deliveries.push_back((self.output_end(), sent)),
         }
     }
 
@@ -258,9 +258,9 @@ impl Session {
             return;
         }
         self.add_work(self.io.deliveries.len() / ENTRIES_PER_STEP);
-        for (_, receipt) in &mut self.io.deliveries {
-            if let Some(message) = receipt.message.take_if(|_| receipt.consumer == id) {
-                self.queues.settle(Outcome::Ack, receipt.group, message, id, self.now_ms);
+        for (_, sent) in &mut self.io.deliveries {
+            if let Some(message) = sent.message.take_if(|_| sent.consumer == id) {
+                self.queues.settle(Outcome::Ack, sent.group, message, id, self.now_ms);
             }
         }
     }
@@ -282,11 +282,11 @@ impl Session {
         while io.replies.front().is_some_and(|(end, _)| *end <= sent) {
             io.replies.pop_front();
         }
-        while let Some(&(end, receipt)) = self.io.deliveries.front()
+        while let Some(&(end, delivery)) = self.io.deliveries.front()
             && end <= sent
         {
             self.io.deliveries.pop_front();
-            self.delivered(receipt);
+            self.delivered(delivery);
         }
     }
 }

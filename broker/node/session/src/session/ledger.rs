@@ -13,7 +13,7 @@ use warren_model::output::Output;
 use warren_proto::record::{Delivery, NumberRange, Outcome};
 
 use super::confirm::{Confirm, Confirms};
-use super::io::Receipt;
+use super::io::SentDelivery;
 use super::prefetch::SharedPrefetch;
 use super::transaction::Transaction;
 use super::unacked::{Unacked, UnackedMessage};
@@ -155,7 +155,7 @@ impl Session {
         }
         if consumer > 0 {
             let len = u32::try_from(delivery.payload.len()).unwrap_or(u32::MAX);
-            self.track_delivery(Receipt { consumer, group, message: no_ack.then_some(seq), len });
+            self.track_delivery(SentDelivery { consumer, group, message: no_ack.then_some(seq), len });
         }
         if self.is_traced {
             self.trace_delivery(channel, group, &delivery.payload, redelivered);

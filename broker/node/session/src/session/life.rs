@@ -290,7 +290,7 @@ impl Session {
             Ending::Draining { until_ms } | Ending::Deleting { until_ms } => Some(until_ms),
             Ending::No | Ending::Done => None,
         };
-        // A crowd of devices that waits backs off. Its ticks alone could keep the node from answering it.
+        // A fleet of devices that waits backs off. Its ticks alone could keep the node from answering it.
         let backoff = if self.permissions.client_id.is_some() { 2 * self.queues.silent_ticks.min(2) } else { 0 };
         [
             self.deadline_ms,

@@ -8,7 +8,7 @@ use std::sync::atomic::AtomicU64;
 
 use warren_cluster::NodeId;
 use warren_directory::budget::NodeMemory;
-use warren_machines::auth::{CertName, Credentials, Mechanism};
+use warren_machines::auth::{CertName, Mechanism, PlainCredentials};
 use warren_machines::metadata::arguments::LeaderLocator;
 use warren_machines::metadata::{Kind, QueueRules};
 use warren_model::message::interceptors::Interceptors;
@@ -153,7 +153,7 @@ pub struct Limits {
     /// The SASL mechanisms that clients may use.
     pub mechanisms: Vec<Mechanism>,
     /// The user as which the SASL mechanism ANONYMOUS logs in; `None`: it is not offered.
-    pub anonymous: Option<Credentials>,
+    pub anonymous: Option<PlainCredentials>,
     /// Checks the passwords of all clients of the node.
     pub logins: Arc<Logins>,
     /// Which part of a client's certificate is the user name.

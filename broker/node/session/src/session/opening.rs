@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use warren_machines::auth::{
-    Claim, Credentials, Identity, Mechanism, Password, Principal, Question, Rights, may_connect_from,
+    Credentials, Identity, Mechanism, Password, PlainCredentials, Principal, Question, Rights, may_connect_from,
 };
 use warren_machines::client::ChannelId;
 use warren_machines::metadata;
@@ -31,7 +31,7 @@ pub(super) struct Login {
     pub(super) tls: Option<TlsInfo>,
     pub(super) client_properties: PackedTable,
     /// Who the client claims to be, as the log shows it, while that is being checked.
-    claim: Option<(String, Mechanism)>,
+    claimed: Option<(String, Mechanism)>,
     /// Kept until the vhost is open, because the client may have to be relayed.
     pub(super) password: Option<Bytes>,
     /// The user's [`password_epoch`](warren_machines::metadata::User) at the login.
@@ -143,18 +143,18 @@ impl Session {
             return Err(format!("unsupported authentication mechanism '{}'", mechanism.name()));
         }
         let certified = || Some((self.certificate()?.login(self.limits.cert_name)?.to_owned(), None));
-        let given = credentials.map(|Credentials { user, password }| (user, Some(password)));
+        let given = credentials.map(|PlainCredentials { user, password }| (user, Some(password)));
         let Some((user, password)) = given.or_else(certified) else {
             self.refuse_login(mechanism, "the client's certificate names nobody");
             return Ok(());
         };
         self.login.password.clone_from(&password);
-        self.login.claim = Some((user.chars().take(LOGGED_NAME_MAX).collect(), mechanism));
+        self.login.claimed = Some((user.chars().take(LOGGED_NAME_MAX).collect(), mechanism));
         self.phase = Phase::CheckingLogin;
         let password = password.map(|password| Password(password.into()));
-        let (catalog, claim) = (
+        let (catalog, credentials) = (
             self.catalog(),
-            Claim {
+            Credentials {
                 peer: self.endpoints.peer.ip(),
                 user,
                 password,
@@ -162,15 +162,17 @@ impl Session {
                 client_id: self.permissions.client_id.clone(),
             },
         );
-        match self.limits.logins.known(&catalog, &claim) {
+        match self.limits.logins.known(&catalog, &credentials) {
             Some(principal) => self.on_login_checked(Ok(Arc::new(principal))),
-            None => self.effects.push(Effect::LogIn(Box::new(claim))),
+            None => self.effects.push(Effect::LogIn(Box::new(credentials))),
         }
         Ok(())
     }
 
     pub(super) fn on_login_checked(&mut self, result: Result<Arc<Principal>, String>) {
-        let (Some((claimed, mechanism)), Phase::CheckingLogin) = (self.login.claim.take(), self.phase) else { return };
+        let (Some((claimed, mechanism)), Phase::CheckingLogin) = (self.login.claimed.take(), self.phase) else {
+            return;
+        };
         match result {
             Ok(principal) => self.admit(principal, mechanism),
             Err(why) => self.refuse_login(mechanism, &format!("user '{claimed}' - {why}")),

@@ -206,15 +206,15 @@ impl SharedPrefetch {
             share.has_backlog &= !has_run_dry;
             let demand = if count == 1 { capacity } else { share.demand(fair_share) };
             // In this order, all consumers get their fair share, keep what they use, grow, and keep what nobody needs.
-            let claims = [demand.min(fair_share), demand.min(share.allowance), demand, share.unacked, share.allowance];
-            plans.push(Plan { id, most: demand.max(share.allowance), share, claims, target: 0, has_run_dry });
+            let demands = [demand.min(fair_share), demand.min(share.allowance), demand, share.unacked, share.allowance];
+            plans.push(Plan { id, most: demand.max(share.allowance), share, demands, target: 0, has_run_dry });
         }
         // The consumer that has waited longest for a message comes first.
         plans.sort_by_key(|plan| plan.share.last_delivered);
         let mut left = capacity;
-        for claim in 0..CLAIMS {
+        for pass in 0..PASSES {
             for plan in &mut plans {
-                let more = plan.claims[claim].saturating_sub(plan.target).min(left);
+                let more = plan.demands[pass].saturating_sub(plan.target).min(left);
                 (plan.target, left) = (plan.target + more, left - more);
             }
         }
@@ -234,14 +234,14 @@ impl SharedPrefetch {
     }
 }
 
-const CLAIMS: usize = 5;
+const PASSES: usize = 5;
 
 /// One consumer while the limit is divided.
 struct Plan<'a> {
     id: u32,
     share: &'a mut Share,
     /// What it asks for in each pass over all consumers, and what it has got so far.
-    claims: [u32; CLAIMS],
+    demands: [u32; PASSES],
     target: u32,
     /// The highest allowance that it has a use for. Unsettled messages beyond that only keep room from others.
     most: u32,

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use warren_machines::auth::{BackendKind, BackendPair, Claim, Password, Principal, Question, Rights};
+use warren_machines::auth::{BackendKind, BackendPair, Credentials, Password, Principal, Question, Rights};
 use warren_machines::metadata::Access;
 
 use super::opening::printable;
@@ -55,14 +55,14 @@ impl Session {
         let pair = backends(&self.principal);
         if [pair.authn, pair.authz].contains(&BackendKind::OAuth2) {
             let (user, password) = (self.principal.name.to_string(), Some(Password(secret.to_vec())));
-            let claim = Claim {
+            let credentials = Credentials {
                 peer: self.endpoints.peer.ip(),
                 user,
                 password,
                 is_http: false,
                 client_id: self.permissions.client_id.clone(),
             };
-            self.effects.push(Effect::Renew(pair, Box::new(claim)));
+            self.effects.push(Effect::Renew(pair, Box::new(credentials)));
             self.renewal = Some(Renewal::Token);
         } else {
             self.renewal = Some(Renewal::Accepted(Arc::clone(&self.principal)));

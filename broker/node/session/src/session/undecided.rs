@@ -92,7 +92,7 @@ impl Session {
         !self.io.has_lease && self.view.lease().lost_for_ms() < self.limits.publish_timeout_ms
     }
 
-    /// How soon to look at the metadata again. A crowd that waits for the lease backs off.
+    /// How soon to look at the metadata again. A fleet that waits for the lease backs off.
     pub(super) fn metadata_poll_ms(&self) -> u64 {
         (self.view.lease().lost_for_ms() / 8).clamp(LAG_POLL_MS, 10 * LAG_POLL_MS)
     }

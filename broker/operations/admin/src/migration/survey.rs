@@ -163,7 +163,7 @@ impl Listing {
         direct
     }
 
-    /// Replaces the late figures of these queues with exact ones: `ready`, `consumers` and `is_down`.
+    /// Replaces the late metrics of these queues with exact ones: `ready`, `consumers` and `is_down`.
     /// Counting a queue puts off its expiry.
     pub(super) async fn count(&mut self, probe: &mut Probe, is_wanted: fn(&Value) -> bool) -> Result<(), Failure> {
         let queues: Vec<_> =

@@ -541,7 +541,7 @@ fn only_settings_that_match_warrens_behaviour_are_not_reported() {
     let conf = "log.console = true\ndefault_user_tags.administrator = true\nlog.console.use_colors = true";
     let config = Machine::with(&[("rabbitmq.conf", conf)]).load(&[]).expect("valid");
     let notes = config.rabbitmq.found.notes;
-    assert!(matches!(&notes[..], [super::Note::Warning(text)] if text.contains("use_colors")), "{notes:?}");
+    assert!(matches!(&notes[..], [crate::Note::Warning(text)] if text.contains("use_colors")), "{notes:?}");
 }
 
 #[test]

@@ -16,7 +16,7 @@ const withoutSecrets = (uri) => String(uri).replace(/\/\/.*@/, "//").split("?")[
 
 const named = (name, vhost) => html`<span class="name">${name}${vhost !== "/" && html` <span class="vhost">${vhost}</span>`}</span>`;
 const end = (word, uri, name) => html`<div>${word} ${name} <code>${uri}</code></div>`;
-const figure = (name, title, rank) => ({ name, title, rank, isNumber: true, value: (row) => row[name], cell: (row) => count(row[name]) });
+const metric = (name, title, rank) => ({ name, title, rank, isNumber: true, value: (row) => row[name], cell: (row) => count(row[name]) });
 
 const STATUS = [
   {
@@ -25,14 +25,14 @@ const STATUS = [
     value: ({ state, status }) => state ?? status,
     cell: ({ status, state = status, reason, warning }) => html`<${Badge} tone=${TONES[state]}>${state}<//> ${reason || warning}`,
   },
-  figure("forwarded", "Forwarded"),
-  figure("backlog", "Backlog", 2),
+  metric("forwarded", "Forwarded"),
+  metric("backlog", "Backlog", 2),
   {
-    ...figure("unconfirmed", "Unconfirmed", 2),
+    ...metric("unconfirmed", "Unconfirmed", 2),
     cell: ({ unconfirmed, oldest_unconfirmed_ms: ms }) => `${count(unconfirmed)}${ms >= 1000 ? ` for ${duration(ms)}` : ""}`,
   },
-  figure("unroutable", "Dropped", 3),
-  figure("reconnects", "Reconnects", 3),
+  metric("unroutable", "Dropped", 3),
+  metric("reconnects", "Reconnects", 3),
 ];
 
 /** A column of buttons. `of` returns a row's confirmations by the label of their button. */

@@ -59,17 +59,17 @@ const CHANNELS = [
   { name: "message_stats.deliver_get_details.rate", title: "Deliveries", rank: 2, isNumber: true, value: (row) => row.message_stats?.deliver_get_details?.rate ?? 0, cell: (row) => rate(row.message_stats?.deliver_get_details?.rate) },
 ];
 
-const figure = (name, title, rank) => ({ name, title, rank, isNumber: true, value: (row) => row[name], cell: (row) => count(row[name]) });
+const metric = (name, title, rank) => ({ name, title, rank, isNumber: true, value: (row) => row[name], cell: (row) => count(row[name]) });
 const label = (name, title, rank, absent) => ({ name, title, rank, value: (row) => row[name], cell: (row) => html`<span class="name">${row[name] ?? absent}</span>` });
 
 const SESSIONS = [
   label("channel_number", "Session"),
-  figure("outgoing_unsettled_deliveries", "Unsettled"),
-  figure("incoming_window", "Node's window", 2),
-  figure("remote_incoming_window", "Client's window", 2),
+  metric("outgoing_unsettled_deliveries", "Unsettled"),
+  metric("incoming_window", "Node's window", 2),
+  metric("remote_incoming_window", "Client's window", 2),
 ];
-const LINK = [label("link_name", "Link", 3), figure("channel_number", "Session", 3), figure("credit", "Credit"), figure("delivery_count", "Deliveries", 2)];
-const INCOMING = [label("target_address", "Target", 1, "named by each message"), ...LINK, figure("unconfirmed_messages", "Unconfirmed", 2)];
+const LINK = [label("link_name", "Link", 3), metric("channel_number", "Session", 3), metric("credit", "Credit"), metric("delivery_count", "Deliveries", 2)];
+const INCOMING = [label("target_address", "Target", 1, "named by each message"), ...LINK, metric("unconfirmed_messages", "Unconfirmed", 2)];
 const OUTGOING = [
   label("source_address", "Source"),
   ...LINK,

@@ -1,7 +1,7 @@
 // Dead letters, grouped by reason and origin.
 import { html, useEffect, useRef, useSignal } from "../lib.js";
 import { path, usePoll } from "../api.js";
-import { count, date, figure, many } from "../format.js";
+import { count, date, metric, many } from "../format.js";
 import { may } from "../rights.js";
 import { to } from "../route.js";
 import { isAdministrator } from "../sign_in.js";
@@ -128,7 +128,7 @@ const discard = ({ id, vhost, name }) =>
 
 const ENDED = [
   { name: "name", title: "Queue", cell: ({ vhost, name }) => html`<span class="name">${name}</span><small class="muted">in ${vhost}</small>` },
-  { name: "messages", title: "On their way", isNumber: true, cell: (queue) => figure(queue, "messages") },
+  { name: "messages", title: "On their way", isNumber: true, cell: (queue) => metric(queue, "messages") },
   {
     name: "discard",
     title: html`<span class="hidden">Discard</span>`,

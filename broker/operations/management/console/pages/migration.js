@@ -7,13 +7,13 @@ import { Awaiting, Badge, Card } from "../ui.js";
 
 const TONES = { done: "good", switching: "warn", unlocking: "warn", aborted: "bad" };
 
-const figure = (name, title, rank) => ({ name, title, rank, isNumber: true, value: (row) => row[name], cell: (row) => count(row[name]) });
+const metric = (name, title, rank) => ({ name, title, rank, isNumber: true, value: (row) => row[name], cell: (row) => count(row[name]) });
 
 const QUEUES = [
   { name: "queue", title: "Queue", value: ({ queue }) => queue, cell: ({ queue }) => html`<span class="name">${queue}</span>` },
-  figure("found", "At the switch", 2),
-  figure("moved", "Copied"),
-  figure("left", "Left in RabbitMQ"),
+  metric("found", "At the switch", 2),
+  metric("moved", "Copied"),
+  metric("left", "Left in RabbitMQ"),
   { name: "remark", title: "Remark", rank: 3, cell: ({ remark }) => remark },
 ];
 

@@ -2,7 +2,7 @@
 import { html, useEffect } from "../lib.js";
 import { path, usePoll } from "../api.js";
 import { Chart, events, gauges, pointed, rates, Spark, toneOf } from "../chart.js";
-import { bytes, count, date, duration, figure, many, rate, short, time } from "../format.js";
+import { bytes, count, date, duration, metric, many, rate, short, time } from "../format.js";
 import { RANGES, range, to } from "../route.js";
 import { isMonitor } from "../sign_in.js";
 import { Awaiting, Badge, Card, Empty, Link, Meter, Named, Page, usePainted } from "../ui.js";
@@ -126,7 +126,7 @@ function Longest({ state }) {
             ${rows.map(
               (queue) => html`<li key=${`${queue.vhost} ${queue.name}`}>
                 <${Named} kind="queues" vhost=${queue.vhost} name=${queue.name} />
-                <${Spark} values=${queue.curve} /><b class="number">${figure(queue, "messages", short)}</b>
+                <${Spark} values=${queue.curve} /><b class="number">${metric(queue, "messages", short)}</b>
               </li>`,
             )}
           </ol>`}

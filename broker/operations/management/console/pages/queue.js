@@ -2,7 +2,7 @@
 import { html } from "../lib.js";
 import { path, usePoll } from "../api.js";
 import { Chart, gauges, rates } from "../chart.js";
-import { bytes, count, duration, figure, rate, short } from "../format.js";
+import { bytes, count, duration, metric, rate, short } from "../format.js";
 import { may } from "../rights.js";
 import { go } from "../route.js";
 import { isAdministrator } from "../sign_in.js";
@@ -249,10 +249,10 @@ export function Queue({ vhost, name }) {
       <${Card} title="Details">
         <${Facts}
           of=${[
-            ["Ready", figure(queue, "messages_ready")],
-            ["Unacknowledged", figure(queue, "messages_unacknowledged")],
+            ["Ready", metric(queue, "messages_ready")],
+            ["Unacknowledged", metric(queue, "messages_unacknowledged")],
             ["Delayed", queue.messages_delayed > 0 && count(queue.messages_delayed)],
-            ["Size", figure(queue, "message_bytes", bytes)],
+            ["Size", metric(queue, "message_bytes", bytes)],
             ["Memory", queue.memory > 0 && bytes(queue.memory)],
             ["Type", queue.type],
             ["Durability", queue.exclusive ? "exclusive" : queue.durable ? "durable" : "transient"],

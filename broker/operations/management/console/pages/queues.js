@@ -2,7 +2,7 @@
 import { h, html, useMemo } from "../lib.js";
 import { path, usePoll } from "../api.js";
 import { Spark } from "../chart.js";
-import { bytes, count, figure, many, rate } from "../format.js";
+import { bytes, count, metric, many, rate } from "../format.js";
 import { canDeclare } from "../rights.js";
 import { adjust, route } from "../route.js";
 import { Table } from "../table.js";
@@ -40,20 +40,20 @@ const COLUMNS = [
         ? html`<${Attention} names=${attention} />`
         : html`<span class="muted">${messages > 0 || incoming > 0 ? "running" : "idle"}</span>`,
   },
-  { name: "messages_ready", title: "Ready", widthEm: 7, isNumber: true, cell: (queue) => figure(queue, "messages_ready") },
+  { name: "messages_ready", title: "Ready", widthEm: 7, isNumber: true, cell: (queue) => metric(queue, "messages_ready") },
   {
     name: "messages_unacknowledged",
     title: "Unacked",
     widthEm: 6.5,
     isNumber: true,
     rank: 2,
-    cell: (queue) => figure(queue, "messages_unacknowledged"),
+    cell: (queue) => metric(queue, "messages_unacknowledged"),
   },
   { name: "curve", title: "5 minutes", widthEm: 7.2, isSortable: false, rank: 3, cell: ({ curve }) => curve?.some(Boolean) && Spark({ values: curve }) },
   { name: "rate_in", title: "In", widthEm: 5, isNumber: true, rank: 2, cell: (queue) => rate(queue.rate_in) },
   { name: "rate_out", title: "Out", widthEm: 5, isNumber: true, rank: 2, cell: (queue) => rate(queue.rate_out) },
-  { name: "consumers", title: "Consumers", widthEm: 7.8, isNumber: true, rank: 2, cell: (queue) => figure(queue, "consumers") },
-  { name: "message_bytes", title: "Size", widthEm: 6, isNumber: true, rank: 3, cell: (queue) => figure(queue, "message_bytes", bytes) },
+  { name: "consumers", title: "Consumers", widthEm: 7.8, isNumber: true, rank: 2, cell: (queue) => metric(queue, "consumers") },
+  { name: "message_bytes", title: "Size", widthEm: 6, isNumber: true, rank: 3, cell: (queue) => metric(queue, "message_bytes", bytes) },
   { name: "leader", title: "Leader", widthEm: 6.5, rank: 3, cell: ({ leader }) => h("span", { title: leader }, leader || "–") },
 ];
 

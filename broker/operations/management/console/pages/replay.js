@@ -177,7 +177,7 @@ export function Replays({ vhost, name }) {
             : isResumable(row) && !resumed.has(row.id) ? html`<button type="button" onClick=${() => resume(row)}>Resume …</button>`
             : html`<span class="muted">${date(row.started_at)}</span>`}
           ${mayStop && html`<${Same} request=${stopRequest(row)} ctl=${["stop_replay", String(row.id)]} />`}
-          ${row.state === "interrupted" && html`<p class="muted">Node ${row.node} stopped responding; these are its last figures. Messages that it had not moved stay in the queue.</p>`}
+          ${row.state === "interrupted" && html`<p class="muted">Node ${row.node} stopped responding; these are its last metrics. Messages that it had not moved stay in the queue.</p>`}
           ${row.reason && html`<p class="muted">${row.reason}${row.left > 0 && `: ${many(row.left, "message")} stayed`}.</p>`}
         </li>`;
       })}

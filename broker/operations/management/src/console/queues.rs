@@ -19,7 +19,7 @@ use warren_admin::leader_of;
 use warren_admin::queue_row::Nodes;
 use warren_cluster::NodeId;
 use warren_directory::clock;
-use warren_directory::statistics::{Lengths, QueueFigures, Span, Spans};
+use warren_directory::statistics::{Lengths, QueueMetrics, Span, Spans};
 use warren_machines::metadata::{Binding, Catalog, Destination, Kind, Queue};
 
 use crate::access::user_of;
@@ -79,7 +79,7 @@ const COLUMNS: [Column; 13] = [
 struct Line {
     queue: Arc<Queue>,
     leader: Option<NodeId>,
-    /// Whether the leader or a stand-in has reported. If not, the figures are unknown.
+    /// Whether the leader or a stand-in has reported. If not, the metrics are unknown.
     is_counted: bool,
     lengths: Lengths,
     bytes: u64,
@@ -93,15 +93,15 @@ struct Line {
 }
 
 impl Line {
-    fn new(queue: &Arc<Queue>, reported: Option<&(NodeId, QueueFigures)>, nodes: &Nodes) -> Self {
-        let (is_counted, unknown) = (reported.is_some(), QueueFigures::default());
-        let figures = reported.map_or(&unknown, |(_, figures)| figures);
-        let leader = reported.filter(|_| figures.stand_in_at.is_none()).map(|(node, _)| *node);
-        let (lengths, gauges, settings) = (figures.lengths.now, figures.gauges, &queue.settings);
+    fn new(queue: &Arc<Queue>, reported: Option<&(NodeId, QueueMetrics)>, nodes: &Nodes) -> Self {
+        let (is_counted, unknown) = (reported.is_some(), QueueMetrics::default());
+        let metrics = reported.map_or(&unknown, |(_, metrics)| metrics);
+        let leader = reported.filter(|_| metrics.stand_in_at.is_none()).map(|(node, _)| *node);
+        let (lengths, gauges, settings) = (metrics.lengths.now, metrics.gauges, &queue.settings);
         let (ready, consumers, bytes) = (lengths.messages_ready, gauges.consumers, gauges.message_bytes());
-        let before = figures.lengths.samples.last().map_or(ready, |sample| sample.values.messages_ready);
+        let before = metrics.lengths.samples.last().map_or(ready, |sample| sample.values.messages_ready);
         let growth = ready.cast_signed() - before.cast_signed();
-        let (rate_in, rate_out) = (figures.messages.rate("publish"), figures.messages.rate("deliver_get"));
+        let (rate_in, rate_out) = (metrics.messages.rate("publish"), metrics.messages.rate("deliver_get"));
         // Without a leader, consumers are not to blame.
         let is_queue = queue.kind != Kind::Stream && leader.is_some();
         let is_nearly = |now: u64, max: Option<u64>| max.is_some_and(|max| max > 0 && now > max - max.div_ceil(5));
@@ -176,7 +176,7 @@ impl Snapshot {
     async fn collect(api: Rc<Api>) -> Self {
         let (made, collected_at) = (Instant::now(), clock::wall_ms());
         let spans = Spans { lengths: GROWTH, ..Spans::default() };
-        let (leaders, nodes) = join(api.admin.queue_figures(Vec::new(), spans), Nodes::query(&api.admin)).await;
+        let (leaders, nodes) = join(api.admin.queue_metrics(Vec::new(), spans), Nodes::query(&api.admin)).await;
         let (catalog, mut lines, mut slice) = (api.admin.catalog(), Vec::new(), list::Slice::new());
         for queue in catalog.vhosts().flat_map(|vhost| catalog.queues(&vhost.name)) {
             slice.pause().await;
@@ -264,7 +264,7 @@ async fn add_curves(api: &Api, all: &Snapshot, shown: &[&Line], items: &mut [Val
     let missing: Vec<u64> = groups.filter(|group| !curves.contains_key(group)).collect();
     if !missing.is_empty() {
         let spans = Spans { lengths: CURVE, ..Spans::default() };
-        let rows = api.admin.queue_figures(missing.clone(), spans).await;
+        let rows = api.admin.queue_metrics(missing.clone(), spans).await;
         for group in missing {
             let samples = rows.get(&group).into_iter().flat_map(|(_, row)| row.lengths.samples.iter().rev());
             curves.insert(group, samples.map(|sample| sample.values.messages).collect());

@@ -1,5 +1,5 @@
 //! The metrics: a table for each kind of object, with the name, help text and source of each value. The sources are the
-//! figures that the HTTP API shows too.
+//! metrics that the HTTP API shows too.
 //!
 //! A line in brackets names the families of `/metrics/detailed` that select the metrics below it. Metrics of no family
 //! are missing there. [`Text::metric`](super::text::Text::metric) derives a metric's prefix and type from its name.
@@ -105,7 +105,7 @@ pub(super) const QUEUES: Table<QueueReport> = table!(|of| {
         queue_messages_ready "Messages that wait for a consumer" = of.lengths.messages_ready;
         queue_messages_unacked "Messages that consumers have not acknowledged yet" = of.lengths.messages_unacknowledged;
         queue_messages "All messages of the queue" = of.lengths.messages;
-        warren_queue_counted_by_replica "Queues without a leader, whose figures come from this node's replica and may lag"
+        warren_queue_counted_by_replica "Queues without a leader, whose metrics come from this node's replica and may lag"
             = of.gauges.stand_ins;
     [queue_consumer_count, queue_metrics]
         queue_consumers "Consumers" = of.gauges.consumers;

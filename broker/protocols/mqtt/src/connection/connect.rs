@@ -1,7 +1,7 @@
 //! CONNECT and DISCONNECT: the login, the virtual host, and the client's session in the store.
 
 use bytes::Bytes;
-use warren_machines::auth::{Credentials, Identity, Mechanism, may_connect_from};
+use warren_machines::auth::{Identity, Mechanism, PlainCredentials, may_connect_from};
 use warren_model::name::RoutingKey;
 use warren_model::types::{ShortStr, Table, Value};
 use warren_session::session::{End, Need, Reason, Request};
@@ -18,7 +18,7 @@ use crate::wire::{self as mqtt, Hold, Status, answer::Kind as Answer, request::K
 const TAKEOVER_MS: u64 = 2_000;
 
 /// A client keeps its place among those that are being let in while its first SUBSCRIBE is answered, if that comes within
-/// this time. Otherwise all of a crowd could wait for their bindings at once.
+/// this time. Otherwise all of a fleet could wait for their bindings at once.
 const FIRST_PACKET_MS: u64 = 500;
 
 /// A CONNECT that has no answer yet.
@@ -129,7 +129,7 @@ impl Connection {
         let certified = self.session.certificate().and_then(|certificate| certificate.login(limits.cert_name));
         let (name, identity) = match (user, password, certified, &limits.anonymous) {
             (Some(user), Some(password), ..) if !password.is_empty() => {
-                (user, Identity::Password(Mechanism::Plain, Credentials { user: user.to_owned(), password }))
+                (user, Identity::Password(Mechanism::Plain, PlainCredentials { user: user.to_owned(), password }))
             }
             (None, None, Some(name), _) if self.settings.cert_login => (name, Identity::Certificate),
             (None, None, _, Some(anonymous)) => (anonymous.user.as_str(), Identity::Anonymous),
@@ -185,7 +185,7 @@ impl Connection {
                 return Err(self.pause(progress));
             }
         }
-        // A new queue cannot have the name of a doomed one.
+        // A new queue cannot have the name of one that is pending deletion.
         for found in &attempt.found {
             if !connected.holds.contains(found) && catalog.has_queue(found.group) {
                 return Err(self.request(Request::DeleteGroup(found.group), progress));

@@ -14,7 +14,7 @@ use warren_machines::metadata::{Access, Bind, Destination, Kind};
 use warren_model::mqtt::topic::Mapping;
 use warren_model::name::RoutingKey;
 use warren_model::types::{Table, Value};
-use warren_proto::queue::BridgeOwner;
+use warren_proto::queue::LeaseHolder;
 use warren_proto::record::SessionId;
 use warren_session::session::consume::Consume;
 use warren_session::session::topology::NewQueue;
@@ -466,7 +466,9 @@ impl Connection {
         }
         match self.ask((self.store, Question::Hold(hold.clone())), None, progress)? {
             done if done == Status::Done.into() => self.consume(&hold),
-            doomed if doomed == Status::Doomed.into() => Err(self.request(Request::DeleteGroup(hold.group), progress)),
+            status if status == Status::PendingDeletion.into() => {
+                Err(self.request(Request::DeleteGroup(hold.group), progress))
+            }
             full if full == Status::Full.into() => {
                 let text = "the virtual host's sessions have reached limits.client_memory_max";
                 Err(Fault::new(Code::QUOTA_EXCEEDED, text).into())
@@ -483,7 +485,7 @@ impl Connection {
         }
         // The session's own queue ends the consumer of an earlier owner, whose node may be cut off.
         let owner =
-            hold.filter.is_empty().then_some(BridgeOwner { bridge: BridgeOwner::CLIENT, epoch: self.client.epoch });
+            hold.filter.is_empty().then_some(LeaseHolder { bridge: LeaseHolder::CLIENT, epoch: self.client.epoch });
         let consume = Consume { prefetch: self.client.window, owner, ..Consume::default() };
         let consumer = self.session.consume(self.channel, &hold.queue, "mqtt", consume)?;
         self.subscriptions.sources.push(Source { hold: hold.clone(), consumer });

@@ -2,7 +2,7 @@
 //!
 //! A subscription gets a binding with its own key while there are few, so that operators and federation links see what
 //! is wanted. After that it gets its first word and `#`, and at last `#` alone, which the inbox's filters narrow. These
-//! wide bindings outlive their last subscription, because a crowd that has left comes back.
+//! wide bindings outlive their last subscription, because a fleet that has left comes back.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -22,7 +22,7 @@ use crate::wire::{Status, answer};
 const EXACT_MAX: u64 = 256;
 /// After a burst, one more exact binding may be made in each such interval.
 const EXACT_INTERVAL_MS: u64 = 250;
-/// While subscribers wait for this many bindings, they are a crowd, and get no further exact ones.
+/// While subscribers wait for this many bindings, they are a fleet, and get no further exact ones.
 const AWAITED_MAX: usize = 32;
 /// The most bindings of both kinds, without that for `#`.
 const BINDINGS_MAX: usize = 320;

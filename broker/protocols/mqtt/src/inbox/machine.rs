@@ -1,7 +1,7 @@
 //! An inbox's state machine. It keeps no message, and only drops the duplicates of those that come from other queues.
 
 use bytes::Bytes;
-use warren_machines::base::backup::CutReader;
+use warren_machines::base::backup::BackupReader;
 use warren_machines::base::snapshot::{Error, Positions, Reader, Writer};
 use warren_machines::base::{AnyMachine, Arrival, Base, Effect, Leaving, Rules, Stats};
 use warren_proto::record::Exit;
@@ -64,11 +64,11 @@ impl Rules for InboxMachine {
         Ok(())
     }
 
-    fn open_cut(&self, base: Base) -> AnyMachine {
+    fn open_backup(&self, base: Base) -> AnyMachine {
         Box::new(Self(base))
     }
 
-    fn read_cut(&self) -> Box<dyn CutReader> {
-        self.0.cut_reader(std::iter::empty())
+    fn read_backup(&self) -> Box<dyn BackupReader> {
+        self.0.backup_reader(std::iter::empty())
     }
 }

@@ -77,7 +77,8 @@ impl Driver for Upkeep {
 
     fn next_wake_ms(&self, machine: &dyn MessageMachine, _: u64) -> Option<u64> {
         let store = &machine.expect::<StoreMachine>().store;
-        let due_ms = if store.doomed().next().is_some() { 0 } else { self.check_ms(store.announced().next()?.1) };
+        let due_ms =
+            if store.pending_deletions().next().is_some() { 0 } else { self.check_ms(store.announced().next()?.1) };
         Some(due_ms.max(self.deleted_ms + INTERVAL_MS))
     }
 
@@ -89,10 +90,11 @@ impl Driver for Upkeep {
         self.deleted_ms = now_ms;
         let store = &replica.machine().expect::<StoreMachine>().store;
         let (has_lease, catalog) = (replica.metadata().view().lease().is_held(), replica.metadata().view().catalog());
-        let (gone, others): (Vec<u64>, Vec<u64>) = store.doomed().take(2 * DELETIONS_MAX).partition(|group| {
-            // This node may not have heard of the queue's declaration yet.
-            !catalog.has_queue(*group) && catalog.routing_version() >= *group
-        });
+        let (gone, others): (Vec<u64>, Vec<u64>) =
+            store.pending_deletions().take(2 * DELETIONS_MAX).partition(|group| {
+                // This node may not have heard of the queue's declaration yet.
+                !catalog.has_queue(*group) && catalog.routing_version() >= *group
+            });
         others.into_iter().take(DELETIONS_MAX).for_each(|group| replica.metadata().remove_queue(group));
         let deleted = (!gone.is_empty()).then_some(Request::QueuesDeleted(Numbers { numbers: gone }));
 

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::ops::{Bound, Range};
 
 use prost::Message as _;
-use warren_machines::base::backup::{CutReader, Saved};
+use warren_machines::base::backup::{BackupReader, Saved};
 use warren_machines::base::snapshot::{Error, Positions, Reader, Writer};
 use warren_machines::base::{AnyMachine, Arrival, Base, Effect, Listed, LogRef, MessageState, Rules, Stats};
 use warren_model::name::RoutingKey;
@@ -216,16 +216,16 @@ impl Rules for StoreMachine {
         128 * self.store.clients.len() as u64
     }
 
-    fn open_cut(&self, base: Base) -> AnyMachine {
+    fn open_backup(&self, base: Base) -> AnyMachine {
         Box::new(Self { messages: self.messages.copy(base), store: self.store.clone(), expired_left: 0 })
     }
 
-    fn cut_len(&self) -> u64 {
+    fn backup_len(&self) -> u64 {
         (self.messages.len() + self.saved_sessions().filter(|(will, _)| will.is_none()).count()) as u64
     }
 
     /// A session goes with its will, or else after the messages.
-    fn read_cut(&self) -> Box<dyn CutReader> {
+    fn read_backup(&self) -> Box<dyn BackupReader> {
         let state = |saved: SavedSession| Restore {
             own: saved.encode_to_vec().into(),
             queues: saved.holds.into_iter().map(|hold| (hold.queue, hold.group)).collect(),
@@ -237,7 +237,7 @@ impl Rules for StoreMachine {
             Vec::from_iter(self.messages.from(0)).into_iter().map(move |(seq, log_ref, expires_ms)| -> Saved {
                 (log_ref, Restore { expires_ms, ..wills.remove(&Some(seq)).map(state).unwrap_or_default() }, None)
             });
-        self.base().cut_reader(
+        self.base().backup_reader(
             messages.chain(others.into_iter().map(move |(_, saved)| (LogRef::default(), state(saved), None))),
         )
     }

@@ -1,7 +1,7 @@
 //! Finds the queues whose connections have ended between declaring and holding them.
 //!
 //! A connection announces a queue's name before it declares the queue, and holds the queue before it binds it. So an
-//! announced queue with neither a holder nor a binding has got no message. To doom it too early only makes its
+//! announced queue with neither a holder nor a binding has got no message. To delete it too early only makes its
 //! connection declare another one.
 
 use std::collections::BTreeMap;
@@ -47,8 +47,8 @@ impl Store {
         has_room
     }
 
-    pub(super) fn doom_orphans(&mut self, Checked { last, unbound }: &Checked) {
+    pub(super) fn give_up_orphans(&mut self, Checked { last, unbound }: &Checked) {
         self.announced.queues = self.announced.queues.split_off(&last.saturating_add(1));
-        self.doomed.extend(unbound.iter().filter(|group| !self.holders.contains_key(group)));
+        self.pending_deletions.extend(unbound.iter().filter(|group| !self.holders.contains_key(group)));
     }
 }

@@ -116,21 +116,24 @@ fn describe_own(reply: &ReplyKind) -> Option<String> {
 /// Checks a store's invariants, and describes its state.
 fn summary(machine: &StoreMachine) -> String {
     let store = &machine.store;
-    let doomed = Vec::from_iter(store.doomed());
+    let pending_deletions = Vec::from_iter(store.pending_deletions());
     let (mut owners, mut wills, mut clients) = (BTreeSet::new(), 0, Vec::new());
     for (id, client) in store.clients("") {
         assert!(
             client.owner.is_none_or(|owner| owners.insert(owner) && machine.base().sessions().any(|it| it == owner))
         );
         assert!(client.ends_ms().is_none_or(|ends_ms| machine.next_deadline().is_some_and(|due_ms| due_ms <= ends_ms)));
-        assert!(client.holds.iter().all(|hold| !doomed.contains(&hold.group)), "a session holds a doomed queue");
+        assert!(
+            client.holds.iter().all(|hold| !pending_deletions.contains(&hold.group)),
+            "a session holds a queue that is pending deletion"
+        );
         wills += usize::from(client.will.is_some());
         clients.push(format!("{id}{}", if client.owner.is_some() { "" } else { " (away)" }));
     }
     let retained = Vec::from_iter(machine.retained("").map(|(key, ..)| key.to_string()));
     assert_eq!((store.sessions_len().1, store.retained_len()), (owners.len(), retained.len()));
     assert_eq!(machine.messages.len(), wills + retained.len(), "a kept message is a will or retained");
-    format!(", sessions [{}], retained [{}], doomed {doomed:?}", clients.join(", "), retained.join(", "))
+    format!(", sessions [{}], retained [{}], deleting {pending_deletions:?}", clients.join(", "), retained.join(", "))
 }
 
 #[test]

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use serde_json::{Map, Value};
 use warren_codec::uri::Uri;
-use warren_machines::auth::Setter;
+use warren_machines::auth::Owner;
 use warren_machines::metadata::{self, Catalog, EffectivePolicies, Parameter, Policy};
 use warren_model::pattern::Pattern;
 use warren_model::types::ShortStr;
@@ -96,7 +96,7 @@ pub(super) fn set_faults(set: &Parameter) -> Vec<String> {
 }
 
 /// An upstream as a policy selects it, with the overrides of its set; its faults; and the user who limits its links.
-type Selected<'a> = (&'a Parameter, Arc<Upstream>, Vec<String>, Option<&'a Setter>);
+type Selected<'a> = (&'a Parameter, Arc<Upstream>, Vec<String>, Option<&'a Owner>);
 
 /// Appends the links of a vhost.
 pub(super) fn add_links(catalog: &Catalog, vhost: &str, bridges: &mut Vec<Bridge>) {
@@ -158,9 +158,9 @@ fn select<'a>(catalog: &'a Catalog, vhost: &'a str, policy: &Policy) -> Vec<Sele
                 let upstream = catalog.parameter(vhost, UPSTREAM, overrides.remove("upstream")?.as_str()?)?;
                 let mut selected = with_overrides(upstream, overrides);
                 // Overrides can name any queue, so they must not get the permissions of whoever set the upstream.
-                if let Some(setter) = set.and_then(|set| set.user.as_ref()) {
-                    selected.3 = Some(setter);
-                    let user_key @ (_, user) = &setter.principal().user_key();
+                if let Some(owner) = set.and_then(|set| set.user.as_ref()) {
+                    selected.3 = Some(owner);
+                    let user_key @ (_, user) = &owner.principal().user_key();
                     let is_own = upstream.user.as_ref().is_some_and(|other| other.principal().user_key() == *user_key);
                     if !is_own && selected.1.uris.iter().any(|uri| uri.host.is_empty()) {
                         selected.2.push(format!("user '{user}' may not put another user's local upstream into a set"));

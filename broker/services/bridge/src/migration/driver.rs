@@ -130,7 +130,7 @@ pub struct Driver {
     has_failed: bool,
     /// Since when nothing has kept the stage from ending.
     quiet_ms: Option<u64>,
-    /// The record's accounts, with the figures of the latest survey.
+    /// The record's accounts, with the metrics of the latest survey.
     pub accounts: BTreeMap<String, Account>,
     /// What keeps the stage from ending, in words.
     pub obstacles: Vec<String>,
@@ -187,7 +187,7 @@ impl Driver {
         let cause = match (&self.failure[..], &self.obstacles[..]) {
             ("", []) => format!("the source is too slow. {advice}"),
             ("", obstacles) => format!("{}. {advice}", obstacles.join("; ")),
-            (failure, _) => format!("{failure}. Mend that, and switch again"),
+            (failure, _) => format!("{failure}. Fix that, and switch again"),
         };
         undo(record, &format!("after {} s, {cause}", record.switch.pause_ms_max / 1_000))
     }
@@ -401,7 +401,7 @@ impl Driver {
 
 fn reason_to_undo(record: &Migration, survey: &Survey) -> Option<String> {
     if let Some([_, Holding { failure: Some(failure), .. }]) = &survey.holding {
-        return Some(format!("{failure}. Mend that and switch again, or let the queue --follow"));
+        return Some(format!("{failure}. Fix that and switch again, or let the queue --follow"));
     }
     // RabbitMQ 3 does not export the bindings of such a queue either.
     if let Some((name, _)) = survey.queues.iter().find(|(_, queue)| queue.is_down) {

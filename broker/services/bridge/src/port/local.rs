@@ -43,8 +43,8 @@ impl Local {
 
     pub fn send(&mut self, state: &mut State, command: Command) -> Result<(), Refusal> {
         match command {
-            Command::Consume(Consumer { queue, tag, arguments, prefetch, owner }) => {
-                self.queue = Some(state.consume(&queue, &tag, (prefetch, arguments), false, owner)?);
+            Command::Consume(Consumer { queue, tag, arguments, prefetch, holder }) => {
+                self.queue = Some(state.consume(&queue, &tag, (prefetch, arguments), false, holder)?);
                 Ok(())
             }
             Command::Cancel(_) => state.cancel(),

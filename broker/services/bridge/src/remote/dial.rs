@@ -18,7 +18,7 @@ use crate::port::{Error, Result};
 /// and a lost packet takes a second. No failure is reported sooner, or its time would tell an open port from a closed one.
 const TENANT_GREETING: Duration = Duration::from_secs(3);
 
-/// The setter of a bridge who is no administrator. Such a user must gain nothing from the node's place in the network.
+/// The owner of a bridge who is no administrator. Such a user must gain nothing from the node's place in the network.
 #[derive(Clone, Copy)]
 pub(crate) struct Tenant<'a> {
     pub(crate) principal: &'a Principal,

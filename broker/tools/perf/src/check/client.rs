@@ -67,7 +67,7 @@ pub(super) async fn run(shared: Arc<Shared>, index: u32) {
     let home = (queue + index / options.queues) as usize % options.uri.len();
     let mut node = home;
     loop {
-        let away_since = (node != home).then(|| shared.state().mended);
+        let away_since = (node != home).then(|| shared.state().repaired);
         let served = async {
             let connection = match &mut session {
                 Some(session) => session.resume(&shared, &options.uri[node]).await,
@@ -119,14 +119,14 @@ pub(super) struct Client<'a> {
     pub(super) connection: Connection,
     /// The number of the client's connections so far.
     pub(super) channel: u32,
-    /// If the client has failed over: the number of faults that were mended before.
+    /// If the client has failed over: the number of faults that were repaired before.
     away_since: Option<u32>,
 }
 
 impl Client<'_> {
     /// Gives the socket a turn. Returns false instead if the client should return to its own node.
     pub(super) async fn turn(&mut self) -> Result<bool, Error> {
-        let stays = self.away_since.is_none_or(|mended| mended == self.shared.state().mended);
+        let stays = self.away_since.is_none_or(|repaired| repaired == self.shared.state().repaired);
         if stays {
             timeout(TICK, self.connection.socket.turn()).await.unwrap_or(Ok(()))?;
         }

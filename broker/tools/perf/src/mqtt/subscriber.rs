@@ -6,7 +6,7 @@ use tokio::sync::oneshot;
 
 use super::{Client, close, sender::Arrivals, topic};
 use crate::connection::{self, Stop};
-use crate::meter::{Figures, Meter, now_ns};
+use crate::meter::{Meter, MetricGroup, now_ns};
 use crate::{Error, Options, template::origin_of};
 
 /// Works as consumer number `index` until told to stop. Drops `ready` at the first SUBACK.
@@ -19,7 +19,7 @@ pub(crate) async fn run(
     mut stop: Stop,
 ) -> Result<(), Error> {
     let (mut client, mut ready) = (Client::new(&options, options.publishers + index), Some(ready));
-    let count = |Figures { totals, deliver_latencies, .. }: &mut Figures, now, payload: &[u8], is_dup: bool| {
+    let count = |MetricGroup { totals, deliver_latencies, .. }: &mut MetricGroup, now, payload: &[u8], is_dup: bool| {
         totals.consumed.add(1, now);
         totals.redelivered.add(is_dup.into(), now);
         let Some((stamp, publisher)) = origin_of(payload) else { return };
@@ -39,8 +39,8 @@ pub(crate) async fn run(
             ready = None;
             while !stop.is_terminated() {
                 {
-                    let (now, figures) = (now_ns(), &mut *meter.lock());
-                    client.receive(socket, |payload, is_dup| count(figures, now, payload, is_dup))?;
+                    let (now, metrics) = (now_ns(), &mut *meter.lock());
+                    client.receive(socket, |payload, is_dup| count(metrics, now, payload, is_dup))?;
                 }
                 connection::turn(socket, &mut stop).await?;
             }

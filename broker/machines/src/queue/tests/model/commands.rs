@@ -165,8 +165,8 @@ impl Model {
             | Command::EntriesLost(_)
             | Command::PartsLost(..)
             | Command::MessagesLost(_)
-            | Command::ChangeCut(_)
-            | Command::Claims(_)
+            | Command::ChangeBackup(_)
+            | Command::EarlyReceipts(_)
             | Command::Fenced(_)
             | Command::Modify(_)
             | Command::Restore { .. }

@@ -1,4 +1,4 @@
-//! A leader's share of backups: it proposes the changes of their cuts, reads the cuts in parts, and releases those that
+//! A leader's share of backups: it proposes the changes of their backup snapshots, reads the snapshots in parts, and releases those that
 //! nobody asks for any more. The next leader needs nothing that is kept here.
 
 use std::task::Poll;
@@ -7,20 +7,20 @@ use bytes::Bytes;
 use prost::Message as _;
 use warren_cluster::group::{Error, Role};
 use warren_machines::backup::{IDLE_TIMEOUT_MS, Position, RENEW_MS, Step, StepResult};
-use warren_machines::base::backup::CutReader;
+use warren_machines::base::backup::BackupReader;
 use warren_proto::backup::{Record, record::Kind};
-use warren_proto::queue::{ChangeCut, change_cut::Change};
+use warren_proto::queue::{ChangeBackup, change_backup::Change};
 use warren_proto::record::{Command, system};
 
 use super::super::readers::StreamLog as _;
 use super::{Log, QueueReplica};
 
-/// What the leader keeps for a cut.
+/// What the leader keeps for a snapshot.
 #[derive(Default)]
 pub(super) struct Backup {
-    /// When the cut is released, unless another step comes.
+    /// When the snapshot is released, unless another step comes.
     pub(super) expires_ms: u64,
-    reader: Option<Box<dyn CutReader>>,
+    reader: Option<Box<dyn BackupReader>>,
     /// The last part, in case its answer is lost: its position, that of the next part, and its record.
     last_part: Option<(Position, Option<Position>, Bytes)>,
 }
@@ -45,24 +45,24 @@ impl QueueReplica {
     /// Performs a step of the backup `id`. The answer shows a change only once it is applied, so the tool asks again.
     pub(super) fn back_up(&mut self, id: u64, step: Step, now_ms: u64) -> Result<Served, Error> {
         match step {
-            Step::Open => self.change_cut(id, Change::Open),
-            Step::Close => self.change_cut(id, Change::Close),
-            Step::Release => self.change_cut(id, Change::Release),
+            Step::Open => self.change_backup(id, Change::Open),
+            Step::Close => self.change_backup(id, Change::Close),
+            Step::Release => self.change_backup(id, Change::Release),
             Step::Read { .. } | Step::Renew => {}
         }
-        self.watch_cuts(now_ms);
+        self.watch_backups(now_ms);
         let answer = StepResult {
             group: self.group(),
             node: self.io.node,
             applied: self.shell.status().applied,
-            cut: self.shell.core().machine().base().cut(id),
+            snapshot: self.shell.core().machine().base().backup_state(id),
             has_part: false,
             next: None,
         };
         let Some(backup) = self.backups.get_mut(&id) else { return Ok(Served::Done(answer, Bytes::new())) };
         backup.expires_ms = now_ms + IDLE_TIMEOUT_MS;
         let Step::Read { from, bytes } = step else { return Ok(Served::Done(answer, Bytes::new())) };
-        backup.reader = backup.reader.take().or_else(|| self.shell.core().machine().base().read_cut(id));
+        backup.reader = backup.reader.take().or_else(|| self.shell.core().machine().base().read_backup(id));
         if let Some(reader) = &mut backup.reader
             && reader.seek(from)
         {
@@ -89,17 +89,17 @@ impl QueueReplica {
         })
     }
 
-    fn change_cut(&mut self, backup: u64, change: Change) {
-        let change = ChangeCut { backup, change: change.into() };
+    fn change_backup(&mut self, backup: u64, change: Change) {
+        let change = ChangeBackup { backup, change: change.into() };
         if self.shell.core().machine().base().is_changed_by(change) {
-            self.pending.push(system(&Command::ChangeCut(change)));
+            self.pending.push(system(&Command::ChangeBackup(change)));
         }
     }
 
-    /// Gives each cut that is new to this leader a whole idle timeout, and forgets the released ones.
-    pub(super) fn watch_cuts(&mut self, now_ms: u64) {
+    /// Gives each snapshot that is new to this leader a whole idle timeout, and forgets the released ones.
+    pub(super) fn watch_backups(&mut self, now_ms: u64) {
         let machine = self.shell.core().machine();
-        self.backups.retain(|id, _| machine.base().cut(*id).is_some());
+        self.backups.retain(|id, _| machine.base().backup_state(*id).is_some());
         for id in machine.base().backups() {
             self.backups
                 .entry(id)
@@ -107,12 +107,12 @@ impl QueueReplica {
         }
     }
 
-    /// Releases the cuts of abandoned backups.
-    pub(super) fn expire_cuts(&mut self, now_ms: u64) {
+    /// Releases the snapshots of abandoned backups.
+    pub(super) fn expire_backups(&mut self, now_ms: u64) {
         let ended: Vec<_> = self.backups.extract_if(.., |_, backup| backup.expires_ms <= now_ms).collect();
         // A timer that is late shows that this node was frozen or its clock has jumped. Then the timeout begins again.
         for (id, _) in ended.iter().filter(|(_, backup)| now_ms < backup.expires_ms + RENEW_MS) {
-            self.change_cut(*id, Change::Release);
+            self.change_backup(*id, Change::Release);
         }
     }
 }

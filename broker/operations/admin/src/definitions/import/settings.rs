@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 use warren_bridge::definition::faults;
-use warren_machines::auth::Setter;
+use warren_machines::auth::Owner;
 use warren_machines::metadata::{ApplyTo, Change, Parameter, SetPolicy, VHOST_LIMITS, policy};
 
 use super::{Checked, Entry, INTEGER, Importer, OBJECT, Phase, Purpose};
@@ -85,7 +85,7 @@ impl Importer<'_> {
             }
             _ => {
                 let set_by = entry.fields.get("set_by").cloned().unwrap_or_default();
-                let Ok(setter) = serde_json::from_value::<Option<Setter>>(set_by) else {
+                let Ok(owner) = serde_json::from_value::<Option<Owner>>(set_by) else {
                     return entry.fault("set_by must be a user's name, or as it was exported");
                 };
                 let parameter = Parameter {
@@ -93,7 +93,7 @@ impl Importer<'_> {
                     component: component.to_owned(),
                     name: name.to_owned(),
                     value: value.to_string(),
-                    user: setter.map(|setter| Setter::of(&setter.principal())),
+                    user: owner.map(|owner| Owner::of(&owner.principal())),
                     // A copy's shovels and links must not take the messages that are meant for the original.
                     is_stopped: self.target.purpose == Purpose::Restore,
                     ..Parameter::default()
@@ -113,7 +113,7 @@ impl Importer<'_> {
             Some(faults) if faults.is_empty() => {}
             Some(faults) => self.note(format!("{kept} is invalid: {}", faults.join("; "))),
         }
-        // An unchanged bridge keeps its setter's limits, and stays stopped if it comes from a backup.
+        // An unchanged bridge keeps its owner's limits, and stays stopped if it comes from a backup.
         let known = self.catalog.parameter(vhost, component, name);
         if known.is_none_or(|known| known.value != parameter.value) {
             self.phase(Phase::Settings, entry, Change::SetParameter(parameter), false);

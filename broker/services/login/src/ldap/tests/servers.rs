@@ -49,8 +49,9 @@ async fn serve(connections: Vec<Vec<Vec<u8>>>) -> String {
 async fn explained(ldap: &Ldap) -> String {
     let (peer, password) = ([127, 0, 0, 1].into(), Some(Password("hush".into())));
     let trace = Trace::recording();
-    let outcome =
-        ldap.authenticate(&Claim { peer, user: "ann".into(), password, is_http: false, client_id: None }, &trace).await;
+    let outcome = ldap
+        .authenticate(&Credentials { peer, user: "ann".into(), password, is_http: false, client_id: None }, &trace)
+        .await;
     format!("{:?} {:?}", trace.take(), outcome.map(drop))
 }
 

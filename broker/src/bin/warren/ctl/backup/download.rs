@@ -26,17 +26,17 @@ const ATTEMPTS_MAX: u32 = 5;
 
 struct Failed {
     failure: Failure,
-    is_cut_lost: bool,
+    is_snapshot_lost: bool,
 }
 
 impl From<Failure> for Failed {
     fn from(failure: Failure) -> Self {
-        Self { failure, is_cut_lost: false }
+        Self { failure, is_snapshot_lost: false }
     }
 }
 
 impl Job<'_> {
-    /// Writes a backup to `out`. Returns what it holds. With `is_own_file`, it starts again if a cut is lost. All queues
+    /// Writes a backup to `out`. Returns what it holds. With `is_own_file`, it starts again if a backup snapshot is lost. All queues
     /// are copied again then, because a message may have moved from that queue to one that was copied already.
     pub(super) async fn download(&self, mut out: &File, is_own_file: bool) -> Result<String, Failure> {
         let mut nodes = Nodes::open(self.invocation, self.invocation.request()).await?;
@@ -52,7 +52,7 @@ impl Job<'_> {
             let Err(failed) = copied else { return copied.map_err(|failed| failed.failure) };
             tell_all(&backup, Step::Release, &mut nodes).await;
             attempts += 1;
-            if !(failed.is_cut_lost && is_own_file && attempts < ATTEMPTS_MAX) {
+            if !(failed.is_snapshot_lost && is_own_file && attempts < ATTEMPTS_MAX) {
                 return Err(failed.failure);
             }
             out.set_len(0).and_then(|()| out.rewind()).map_err(|error| self.unwritable(&error))?;
@@ -74,8 +74,8 @@ impl Job<'_> {
                     queues = groups.iter().copied().zip(header.queues.drain(..)).collect();
                     backup.borrow_mut().listed(groups);
                 }
-                Action::Header(cuts) => {
-                    for (&(group, messages), position) in cuts.iter().zip(0..) {
+                Action::Header(snapshots) => {
+                    for (&(group, messages), position) in snapshots.iter().zip(0..) {
                         header.queues.push(Queue { messages, ..queues[&group].clone() });
                         positions.insert(group, position);
                     }
@@ -92,10 +92,10 @@ impl Job<'_> {
                             records.extend(is_first.then(|| encode(Kind::Queue(positions[&group]))));
                             records.push(part);
                         }
-                        Err(error @ (Error::CutLost(group) | Error::Stalled(group))) => {
+                        Err(error @ (Error::SnapshotLost(group) | Error::Stalled(group))) => {
                             let (kind, text) = (Cause::Temporary, format!("{} {error}", queues[&group]));
-                            let is_cut_lost = matches!(error, Error::CutLost(_));
-                            return Err(Failed { failure: Failure { kind, text }, is_cut_lost });
+                            let is_snapshot_lost = matches!(error, Error::SnapshotLost(_));
+                            return Err(Failed { failure: Failure { kind, text }, is_snapshot_lost });
                         }
                     }
                 }
@@ -105,7 +105,7 @@ impl Job<'_> {
                 if !decode(&record).is_some_and(|kind| progress.count(&kind)) {
                     return Err(not_understood().into());
                 }
-                // On another thread, so that the cuts are renewed while a pipe is full.
+                // On another thread, so that the snapshots are renewed while a pipe is full.
                 let written = tokio::task::spawn_blocking(move || writer.write(&record).map(|()| writer)).await;
                 writer = written.map_err(io::Error::other).flatten().map_err(|error| self.unwritable(&error))?;
             }
@@ -116,7 +116,7 @@ impl Job<'_> {
     }
 }
 
-/// Renews the cuts until a node refuses that.
+/// Renews the snapshots until a node refuses that.
 async fn renew(backup: &RefCell<Backup>, mut nodes: Nodes<'_>) -> Failure {
     loop {
         sleep(Duration::from_millis(RENEW_MS)).await;
@@ -126,7 +126,7 @@ async fn renew(backup: &RefCell<Backup>, mut nodes: Nodes<'_>) -> Failure {
     }
 }
 
-/// Sends a step once to all queues that may have a cut, and leaves a node that does not reach them all. Returns the
+/// Sends a step once to all queues that may have a snapshot, and leaves a node that does not reach them all. Returns the
 /// node's refusal.
 async fn tell_all(backup: &RefCell<Backup>, step: Step, nodes: &mut Nodes<'_>) -> Option<Failure> {
     let ask = backup.borrow().ask_all(step);

@@ -14,7 +14,7 @@ use warren_machines::backup::{PATIENCE_MS, RENEW_MS};
 use super::super::{connect, find_node};
 use super::not_understood;
 
-/// How long a node has for its first attempt at an answer. A frozen one must not let the cuts expire.
+/// How long a node has for its first attempt at an answer. A frozen one must not let the backup snapshots expire.
 pub(super) const ANSWER_TIMEOUT: Duration = Duration::from_millis(2 * RENEW_MS);
 /// The pause before the next node is tried, about as long as an election.
 const PAUSE: Duration = Duration::from_millis(200);

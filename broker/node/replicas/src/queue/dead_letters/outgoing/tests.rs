@@ -142,8 +142,8 @@ fn the_history_grows_and_reveals_cycles() {
         let payload = payload(headers, None, &[], origin);
         let queue = queue(name, None);
         let letter = outgoing(&queue, &dead_letter(reason, 1_000), &payload).expect("a message");
-        let circles = ["a", "b", "c"].map(|target| letter.is_cycle(target));
-        (letter.headers(), circles)
+        let cycles = ["a", "b", "c"].map(|target| letter.is_cycle(target));
+        (letter.headers(), cycles)
     };
     let summary = |headers: &Table| -> Vec<String> {
         let deaths = headers.get(DEATHS).and_then(Value::as_array).unwrap_or_default();
@@ -153,27 +153,27 @@ fn the_history_grows_and_reveals_cycles() {
         };
         deaths.iter().filter_map(Value::as_table).map(one).collect()
     };
-    let (headers, circles) = die(None, false, "a", Reason::Expired);
-    assert_eq!(circles, [true, false, false]);
-    let (headers, circles) = die(Some(headers), true, "b", Reason::MaxLen);
-    assert_eq!(circles, [true, true, false]);
+    let (headers, cycles) = die(None, false, "a", Reason::Expired);
+    assert_eq!(cycles, [true, false, false]);
+    let (headers, cycles) = die(Some(headers), true, "b", Reason::MaxLen);
+    assert_eq!(cycles, [true, true, false]);
     assert_eq!(summary(&headers), ["b maxlen 1", "a expired 1"]);
-    let (headers, circles) = die(Some(headers), true, "a", Reason::Expired);
-    assert_eq!(circles, [true, true, false]);
+    let (headers, cycles) = die(Some(headers), true, "a", Reason::Expired);
+    assert_eq!(cycles, [true, true, false]);
     assert_eq!(summary(&headers), ["a expired 2", "b maxlen 1"]);
     // A rejection breaks a cycle: neither it nor anything before it counts.
-    let (headers, circles) = die(Some(headers), true, "c", Reason::Rejected);
-    assert_eq!(circles, [false; 3]);
-    let (headers, circles) = die(Some(headers), true, "b", Reason::DeliveryLimit);
-    assert_eq!(circles, [false, true, false]);
+    let (headers, cycles) = die(Some(headers), true, "c", Reason::Rejected);
+    assert_eq!(cycles, [false; 3]);
+    let (headers, cycles) = die(Some(headers), true, "b", Reason::DeliveryLimit);
+    assert_eq!(cycles, [false, true, false]);
     assert_eq!(summary(&headers), ["b delivery_limit 1", "c rejected 1", "a expired 2", "b maxlen 1"]);
     let first = headers.get("x-first-death-queue").and_then(Value::as_str);
     let last = headers.get("x-last-death-queue").and_then(Value::as_str);
     assert_eq!((first, last), (Some("a"), Some("b")));
     // If a client publishes the dead letter again, it is a new message without a history.
-    let (headers, circles) = die(Some(headers), false, "c", Reason::Expired);
+    let (headers, cycles) = die(Some(headers), false, "c", Reason::Expired);
     assert_eq!(summary(&headers), ["c expired 1"]);
-    assert_eq!(circles, [false, false, true]);
+    assert_eq!(cycles, [false, false, true]);
     assert_eq!(headers.get("x-first-death-queue").and_then(Value::as_str), Some("c"));
 }
 

@@ -1,10 +1,10 @@
 #!/usr/bin/env bash
-# A crowd of MQTT devices with clean sessions connects to Warren, idles, and loses a node, while AMQP clients go on.
-#   crowd.sh DIR [DEVICES [AMQP_RATE]]
+# A fleet of MQTT devices with clean sessions connects to Warren, idles, and loses a node, while AMQP clients go on.
+#   fleet.sh DIR [DEVICES [AMQP_RATE]]
 # Default: 50,000 devices, and 1,000 persistent messages of 1 KiB per second. Each device subscribes to a topic of its own
-# and to a common one. The cluster has at least three nodes, and so many that the crowd fits into the survivors' limit for
+# and to a common one. The cluster has at least three nodes, and so many that the fleet fits into the survivors' limit for
 # open files. The last node is killed; the AMQP clients use the first.
-# Writes DIR/crowd.md, and what the clients print to DIR/runs. The status is 0 if a broadcast reached every device both
+# Writes DIR/fleet.md, and what the clients print to DIR/runs. The status is 0 if a broadcast reached every device both
 # times, and the AMQP clients kept their connections.
 # WARREN_BENCH_IDLE_S (15): how long the devices idle before the memory is read. The rest of the environment: see brokers.sh.
 set -euo pipefail
@@ -35,8 +35,8 @@ changes() {
 await_broadcasts() {
   local n
   for n in $(seq "$generators"); do
-    until [ "$(grep -c 'a broadcast reached' "$out/runs/crowd-$n")" -ge "$1" ]; do
-      kill -0 "${clients[n]}" 2>/dev/null || die "Generator $n has ended: $(tail -n 1 "$out/runs/crowd-$n")"
+    until [ "$(grep -c 'a broadcast reached' "$out/runs/fleet-$n")" -ge "$1" ]; do
+      kill -0 "${clients[n]}" 2>/dev/null || die "Generator $n has ended: $(tail -n 1 "$out/runs/fleet-$n")"
       sleep 0.2
     done
   done
@@ -51,7 +51,7 @@ wave() {
     /a broadcast reached/ && ++broadcasts == count { broadcast = max(broadcast, $(NF - 1)) }
     /devices subscribed/ && broadcasts == count - 1 { devices += $3; longest = max(longest, own += $7); failed += $10 }
     END { printf "| %s | %d | %.1f | %d | %.2f | %d |\n", title, devices, longest, failed, broadcast, changes }
-  ' "$out"/runs/crowd-*
+  ' "$out"/runs/fleet-*
 }
 
 prepare warren
@@ -69,15 +69,15 @@ for n in $(seq 0 $((nodes - 1))); do uris+=(--uri "mqtt://guest:guest@127.0.0.1:
 empty_kib=$(memory_kib) before=$(changes)
 say "== $devices devices in $generators processes connect to $nodes nodes"
 for n in $(seq "$generators"); do
-  : >"$out/runs/crowd-$n"
-  "$PERF" "${uris[@]}" --crowd $(((devices + n - 1) / generators)) --seconds 86400 >"$out/runs/crowd-$n" 2>&1 &
+  : >"$out/runs/fleet-$n"
+  "$PERF" "${uris[@]}" --fleet $(((devices + n - 1) / generators)) --seconds 86400 >"$out/runs/fleet-$n" 2>&1 &
   clients+=($!)
 done
 await_broadcasts 1
 # The allocator returns the memory of the wave's buffers only after some seconds.
 sleep "${WARREN_BENCH_IDLE_S:-15}"
 idle_kib=$(memory_kib) connected=$(changes)
-[ "$(cat "$out"/runs/crowd-* | grep -c 'a broadcast reached')" -eq "$generators" ] || die "Idle devices lost connections: $out/runs"
+[ "$(cat "$out"/runs/fleet-* | grep -c 'a broadcast reached')" -eq "$generators" ] || die "Idle devices lost connections: $out/runs"
 
 say "== node $nodes is killed"
 "$TOP/deploy/cluster.sh" kill "$nodes"
@@ -97,7 +97,7 @@ clients=()
   awk -v kib=$((idle_kib - empty_kib)) -v devices="$devices" 'BEGIN { printf "An idle device takes %.1f KiB.\n", kib / devices }'
   printf '\nThe AMQP clients meanwhile:\n\n'
   sed 's/^/    /' "$out/runs/amqp"
-} >"$out/crowd.md"
+} >"$out/fleet.md"
 stop warren
-cat "$out/crowd.md"
+cat "$out/fleet.md"
 exit "$failed"

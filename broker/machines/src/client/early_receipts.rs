@@ -1,6 +1,6 @@
 //! The session's side of early deliveries: see `machine/handover.rs`.
 //!
-//! The session claims each early delivery that it accepts. Claims are commands, so they reach every later leader once,
+//! The session sends a receipt for each early delivery that it accepts. Receipts are commands, so they reach every later leader once,
 //! and before the settlement of the message. They wait for the session's next command, and cost no message of their own.
 
 use warren_proto::queue;
@@ -8,20 +8,20 @@ use warren_proto::record::{Command, Delivery, Events};
 
 use super::{BATCH_BYTES_MAX, QueueClient};
 
-/// The size limit for an encoded claim.
-const CLAIM_BYTES_MAX: usize = 48;
+/// The size limit for an encoded receipt.
+const RECEIPT_BYTES_MAX: usize = 48;
 
 impl QueueClient {
     /// Whether the session may accept an early delivery. Not from a leader that it has fenced off; and not for a consumer
-    /// whose messages it has given back, because the claim would come too late for that.
+    /// whose messages it has given back, because the receipt would come too late for that.
     pub(super) fn accepts_early(&self, events: &Events, delivery: &Delivery) -> bool {
         let consumer = self.consumers.get(&delivery.consumer);
         (events.recovery_epoch, events.term) >= self.fence && !consumer.is_some_and(|consumer| consumer.is_requeuing)
     }
 
     /// Records an early delivery that the session has accepted.
-    pub(super) fn claim(&mut self, delivery: &Delivery, is_settled: bool, now_ms: u64) {
-        if let Some(last) = self.claims.last_mut()
+    pub(super) fn add_receipt(&mut self, delivery: &Delivery, is_settled: bool, now_ms: u64) {
+        if let Some(last) = self.receipts.last_mut()
             && delivery.consumer > 0
             && (last.consumer, last.acquired) == (delivery.consumer, delivery.acquired)
             && last.delivery + u64::from(last.len) == delivery.delivery_id
@@ -30,10 +30,10 @@ impl QueueClient {
             last.len += 1;
             return;
         }
-        if self.claims.len() >= BATCH_BYTES_MAX / CLAIM_BYTES_MAX {
-            self.write_claims(now_ms);
+        if self.receipts.len() >= BATCH_BYTES_MAX / RECEIPT_BYTES_MAX {
+            self.write_receipts(now_ms);
         }
-        self.claims.push(queue::Claim {
+        self.receipts.push(queue::EarlyReceipt {
             consumer: delivery.consumer,
             delivery: delivery.delivery_id.max(delivery.get_seq),
             message: delivery.seq,
@@ -44,11 +44,13 @@ impl QueueClient {
     }
 
     #[inline]
-    pub(super) fn write_claims(&mut self, now_ms: u64) {
-        if !self.claims.is_empty() {
-            let claims = std::mem::take(&mut self.claims);
-            let size = claims.len() * CLAIM_BYTES_MAX;
-            self.push_command(now_ms, size, |batch| batch.push(&Command::Claims(queue::Claims { claims })));
+    pub(super) fn write_receipts(&mut self, now_ms: u64) {
+        if !self.receipts.is_empty() {
+            let receipts = std::mem::take(&mut self.receipts);
+            let size = receipts.len() * RECEIPT_BYTES_MAX;
+            self.push_command(now_ms, size, |batch| {
+                batch.push(&Command::EarlyReceipts(queue::EarlyReceipts { receipts }))
+            });
         }
     }
 

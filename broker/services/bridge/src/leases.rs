@@ -4,24 +4,24 @@
 //! network less often. Any other belongs on one of the reachable nodes, by rendezvous hashing: when a node goes, only its
 //! own bridges move. A shovel from another broker's queue moves only when it must.
 //!
-//! A node runs a bridge only while it has the [`Claim`] in the metadata. An owner hands a bridge over by stopping it and
-//! releasing the claim, so order is kept and nothing is repeated. An owner that cannot be reached is not waited for: its
-//! claim is taken, and the new epoch fences it in the metadata and in a local source queue.
+//! A node runs a bridge only while it has the [`BridgeLease`] in the metadata. A holder hands a bridge over by stopping it and
+//! releasing the lease, so order is kept and nothing is repeated. A holder that cannot be reached is not waited for: its
+//! lease is taken, and the new epoch fences it in the metadata and in a local source queue.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use sha2::{Digest as _, Sha256};
-use warren_machines::metadata::{Catalog, Change, Checkpoint, Claim, ClaimStep, NodeIncarnation, Parameter};
-use warren_proto::queue::BridgeOwner;
+use warren_machines::metadata::{BridgeLease, Catalog, Change, Checkpoint, LeaseStep, NodeIncarnation, Parameter};
+use warren_proto::queue::LeaseHolder;
 use warren_proto::{GroupId, NodeId};
 
 use crate::definition::{self, Address, Bridge, Job, Kind, SHOVEL};
 use crate::pump::STOP_MS;
 
-/// How long a reachable owner has for handing a bridge over: twice what its pump, source and checkpoint may take.
+/// How long a reachable holder has for handing a bridge over: twice what its pump, source and checkpoint may take.
 const HANDOVER_MS: u64 = 8 * STOP_MS;
-/// A change of a claim that has had no effect is submitted again after this time.
+/// A change of a lease that has had no effect is submitted again after this time.
 const RESUBMIT_MS: u64 = 2_000;
 /// The limit for changes on their way, so that a policy for many queues leaves room for other changes.
 const SUBMITTED_MAX: usize = 256;
@@ -40,12 +40,12 @@ pub struct Facts<'a> {
 #[derive(Debug)]
 pub enum Effect {
     Submit(Box<Change>),
-    /// Run a bridge. [`Ownership::on_ended`] must follow.
+    /// Run a bridge. [`Leases::on_ended`] must follow.
     Start(Box<Assignment>),
     /// Stop the bridge with this number.
     Stop(u64, Stop),
     /// Delete what this former definition has declared at the source, unless the present one uses it.
-    /// [`Ownership::on_ended`] must follow.
+    /// [`Leases::on_ended`] must follow.
     CleanUp(u64, Box<Bridge>, Option<Box<Bridge>>),
 }
 
@@ -61,7 +61,7 @@ pub enum Stop {
 #[derive(Debug)]
 pub struct Assignment {
     pub bridge: Bridge,
-    pub owner: BridgeOwner,
+    pub holder: LeaseHolder,
     /// A shovel's parameter.
     parameter: Option<Arc<Parameter>>,
 }
@@ -72,23 +72,27 @@ impl Assignment {
         self.parameter.as_ref().and_then(|parameter| parameter.checkpoint).unwrap_or_default()
     }
 
-    /// The change that stores a checkpoint, unless this owner is fenced by then. `None` if the bridge keeps none.
+    /// The change that stores a checkpoint, unless this holder is fenced by then. `None` if the bridge keeps none.
     pub fn record(&self, checkpoint: Checkpoint) -> Option<Change> {
         self.store(Some(checkpoint), None)
     }
 
-    /// See [`ClaimStep::Record`].
+    /// See [`LeaseStep::Record`].
     pub(crate) fn store(
         &self,
         checkpoint: Option<Checkpoint>,
         substitute: Option<Box<(String, String)>>,
     ) -> Option<Change> {
         let parameter = Parameter { checkpoint, substitute, ..self.parameter.as_deref()?.clone() };
-        Some(Change::Claim { bridge: self.owner.bridge, epoch: self.owner.epoch, step: ClaimStep::Record(parameter) })
+        Some(Change::BridgeLease {
+            bridge: self.holder.bridge,
+            epoch: self.holder.epoch,
+            step: LeaseStep::Record(parameter),
+        })
     }
 }
 
-pub struct Ownership {
+pub struct Leases {
     own: NodeIncarnation,
     /// What `entries` follow from.
     catalog: Arc<Catalog>,
@@ -103,13 +107,13 @@ struct Entry {
     /// A former definition that has left a queue at its source.
     obsolete: Option<Bridge>,
     group: Option<GroupId>,
-    claim: Claim,
+    lease: BridgeLease,
     task: Option<Task>,
-    /// What this node has last asked of the present claim, and when.
-    submitted: Option<(ClaimStep, u64)>,
-    /// Since when this node wants the present claim.
+    /// What this node has last asked of the present lease, and when.
+    submitted: Option<(LeaseStep, u64)>,
+    /// Since when this node wants the present lease.
     wanted_since_ms: Option<u64>,
-    /// When another node last took the claim from this one. Two nodes that only lack their link to each other would
+    /// When another node last took the lease from this one. Two nodes that only lack their link to each other would
     /// otherwise take it in turns without a pause.
     deposed_ms: Option<u64>,
 }
@@ -120,7 +124,7 @@ struct Task {
     stop: Option<Stop>,
 }
 
-impl Ownership {
+impl Leases {
     pub fn new(own: NodeIncarnation) -> Self {
         Self { own, catalog: Arc::default(), entries: BTreeMap::new() }
     }
@@ -136,8 +140,8 @@ impl Ownership {
         }
     }
 
-    pub fn has_claims(&self) -> bool {
-        self.entries.values().any(|entry| entry.claim.owner == Some(self.own))
+    pub fn has_leases(&self) -> bool {
+        self.entries.values().any(|entry| entry.lease.holder == Some(self.own))
     }
 
     /// To be called when the facts may have changed.
@@ -154,14 +158,14 @@ impl Ownership {
         for (&number, entry) in &mut self.entries {
             let rank = |(process, drains): &&(NodeIncarnation, bool)| (!drains, weight(number, process.node));
             let is_chosen = || nodes.iter().max_by_key(rank).is_some_and(|(process, _)| *process == own);
-            let is_owner = entry.claim.owner == Some(own);
+            let is_holder = entry.lease.holder == Some(own);
             let stays = entry.bridge.as_ref().is_some_and(is_sticky)
-                && entry.claim.owner.is_some_and(|owner| nodes.contains(&(owner, false)));
+                && entry.lease.holder.is_some_and(|holder| nodes.contains(&(holder, false)));
             let belongs_here =
-                !facts.is_retiring && if stays { is_owner } else { entry.group.map_or_else(is_chosen, facts.leads) };
+                !facts.is_retiring && if stays { is_holder } else { entry.group.map_or_else(is_chosen, facts.leads) };
             entry.wanted_since_ms = entry.wanted_since_ms.or(Some(now_ms)).filter(|_| belongs_here);
             let step = if let Some(task) = &mut entry.task {
-                let stop = match is_owner {
+                let stop = match is_holder {
                     true => (task.is_outdated || !belongs_here).then_some(Stop::Orderly),
                     false => Some(Stop::Fenced),
                 };
@@ -170,22 +174,22 @@ impl Ownership {
                     effects.extend(stop.map(|stop| Effect::Stop(number, stop)));
                 }
                 None
-            } else if is_owner {
-                entry.use_claim(number, belongs_here, &facts.catalog, &mut effects)
+            } else if is_holder {
+                entry.use_lease(number, belongs_here, &facts.catalog, &mut effects)
             } else {
                 let has_passed = |since_ms| since_ms + HANDOVER_MS <= now_ms;
-                let is_gone = |owner| nodes.iter().all(|(process, _)| *process != owner);
+                let is_gone = |holder| nodes.iter().all(|(process, _)| *process != holder);
                 let is_free =
-                    entry.claim.owner.is_none_or(|owner| is_gone(owner) && entry.deposed_ms.is_none_or(has_passed));
-                entry.deposed_ms.take_if(|_| entry.claim.owner.is_none_or(|owner| !is_gone(owner)));
-                entry.wanted_since_ms.filter(|since_ms| is_free || has_passed(*since_ms)).map(|_| ClaimStep::Take(own))
+                    entry.lease.holder.is_none_or(|holder| is_gone(holder) && entry.deposed_ms.is_none_or(has_passed));
+                entry.deposed_ms.take_if(|_| entry.lease.holder.is_none_or(|holder| !is_gone(holder)));
+                entry.wanted_since_ms.filter(|since_ms| is_free || has_passed(*since_ms)).map(|_| LeaseStep::Take(own))
             };
             if let Some(step) = step.filter(|_| !is_on_its_way(entry) && submitted < SUBMITTED_MAX) {
                 submitted += 1;
                 entry.submitted = Some((step.clone(), now_ms));
-                effects.push(Effect::Submit(Box::new(Change::Claim {
+                effects.push(Effect::Submit(Box::new(Change::BridgeLease {
                     bridge: number,
-                    epoch: entry.claim.epoch,
+                    epoch: entry.lease.epoch,
                     step,
                 })));
             }
@@ -196,53 +200,53 @@ impl Ownership {
     fn read(&mut self, facts: &Facts<'_>) {
         self.catalog = Arc::clone(&facts.catalog);
         let defined = definition::bridges(&self.catalog).into_iter().map(|bridge| (number_of(&bridge.key), bridge));
-        let (mut defined, claims) = (BTreeMap::from_iter(defined), BTreeMap::from_iter(self.catalog.claims()));
-        for number in defined.keys().chain(claims.keys()) {
+        let (mut defined, leases) = (BTreeMap::from_iter(defined), BTreeMap::from_iter(self.catalog.bridge_leases()));
+        for number in defined.keys().chain(leases.keys()) {
             self.entries.entry(*number).or_default();
         }
         self.entries.retain(|number, entry| {
-            let (bridge, claim) = (defined.remove(number), claims.get(number).copied().unwrap_or_default());
-            if claim != entry.claim {
-                if entry.claim.owner == Some(self.own) && entry.submitted.is_none() {
+            let (bridge, lease) = (defined.remove(number), leases.get(number).copied().unwrap_or_default());
+            if lease != entry.lease {
+                if entry.lease.holder == Some(self.own) && entry.submitted.is_none() {
                     entry.deposed_ms = Some(facts.now_ms);
                 }
-                (entry.claim, entry.submitted, entry.wanted_since_ms) = (claim, None, None);
+                (entry.lease, entry.submitted, entry.wanted_since_ms) = (lease, None, None);
             }
             entry.group = bridge.as_ref().and_then(|bridge| local_queue(&self.catalog, bridge));
             if bridge != entry.bridge {
                 entry.task.iter_mut().for_each(|task| task.is_outdated = true);
                 let former = [entry.obsolete.take(), std::mem::replace(&mut entry.bridge, bridge)];
-                // Any node may have to clean up after a removal, but only the owner after an edit.
-                if entry.bridge.is_none() || claim.owner == Some(self.own) {
+                // Any node may have to clean up after a removal, but only the holder after an edit.
+                if entry.bridge.is_none() || lease.holder == Some(self.own) {
                     entry.obsolete =
                         former.into_iter().flatten().find(|former| leaves_queue(former, entry.bridge.as_ref()));
                 }
             }
-            entry.bridge.is_some() || entry.task.is_some() || claim.epoch > 0
+            entry.bridge.is_some() || entry.task.is_some() || lease.epoch > 0
         });
     }
 }
 
 impl Entry {
-    /// Starts the next task of an owner that has none, or returns how it gives up its claim.
-    fn use_claim(
+    /// Starts the next task of a holder that has none, or returns how it gives up its lease.
+    fn use_lease(
         &mut self,
         number: u64,
         belongs_here: bool,
         catalog: &Catalog,
         out: &mut Vec<Effect>,
-    ) -> Option<ClaimStep> {
+    ) -> Option<LeaseStep> {
         // A release that is on its way would end a new task.
         if let Some((step, _)) = &self.submitted {
             return Some(step.clone());
         }
         out.push(match (self.obsolete.take(), &self.bridge) {
             (Some(obsolete), next) => Effect::CleanUp(number, Box::new(obsolete), next.clone().map(Box::new)),
-            (None, None) => return Some(ClaimStep::Forget),
-            (None, Some(_)) if !belongs_here => return Some(ClaimStep::Release),
+            (None, None) => return Some(LeaseStep::Forget),
+            (None, Some(_)) if !belongs_here => return Some(LeaseStep::Release),
             (None, Some(bridge)) => Effect::Start(Box::new(Assignment {
                 bridge: bridge.clone(),
-                owner: BridgeOwner { bridge: number, epoch: self.claim.epoch },
+                holder: LeaseHolder { bridge: number, epoch: self.lease.epoch },
                 parameter: catalog
                     .parameter(&bridge.vhost, SHOVEL, &bridge.name)
                     .filter(|_| bridge.key.starts_with(SHOVEL))
@@ -265,7 +269,7 @@ fn weight(number: u64, node: NodeId) -> u64 {
     mix(mix(number ^ mix(node)))
 }
 
-/// Whether a bridge stays with its owner until that drains or goes. Another broker's queue may be auto-delete without the
+/// Whether a bridge stays with its holder until that drains or goes. Another broker's queue may be auto-delete without the
 /// shovel's user being allowed to find that out, and would then go with the shovel's consumer.
 fn is_sticky(bridge: &Bridge) -> bool {
     bridge.has_remote_source() && matches!(&bridge.job, Job::Shovel(shovel) if shovel.source.queue.is_some())

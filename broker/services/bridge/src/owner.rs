@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use warren_codec::uri::Uri;
-use warren_machines::auth::{BackendKind, Caller, Denial, Principal, Question, Setter};
+use warren_machines::auth::{BackendKind, Caller, Denial, Owner, Principal, Question};
 use warren_machines::metadata::{Parameter, View};
 use warren_session::logins::{Logins, Trace};
 
@@ -15,20 +15,20 @@ const FILE_OPTIONS: [&str; 3] = ["cacertfile", "certfile", "keyfile"];
 /// The time for all questions about one parameter: a little more than a backend has for one by default.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Whether the end at a local URI acts as the bridge's setter, without a login.
-pub(crate) fn acts_as(setter: &Principal, uri: &Uri) -> bool {
-    !uri.has_user || (!uri.has_password && setter.name.as_str() == uri.user)
+/// Whether the end at a local URI acts as the bridge's owner, without a login.
+pub(crate) fn acts_as(owner: &Principal, uri: &Uri) -> bool {
+    !uri.has_user || (!uri.has_password && owner.name.as_str() == uri.user)
 }
 
 /// Why the tenant may not set the parameter, a line for each reason.
 pub async fn refusals(logins: &Logins, view: &View, parameter: &Parameter, tenant: &Caller) -> Vec<String> {
     // The questions are asked as the bridge will ask them, without the tenant's password.
-    let setter = Setter::of(&tenant.principal).principal();
-    let check = Check { logins, view, setter, enter: Question::Vhost(tenant.peer) };
+    let owner = Owner::of(&tenant.principal).principal();
+    let check = Check { logins, view, owner, enter: Question::Vhost(tenant.peer) };
     let all = async {
         let mut refusals = Vec::new();
         if parameter.component == UPSTREAM {
-            refusals.extend(check.ask(&check.setter, &parameter.vhost, &check.enter).await.err());
+            refusals.extend(check.ask(&check.owner, &parameter.vhost, &check.enter).await.err());
         }
         for (uris, needs) in ends(parameter) {
             for uri in &uris {
@@ -44,13 +44,13 @@ pub async fn refusals(logins: &Logins, view: &View, parameter: &Parameter, tenan
 struct Check<'a> {
     logins: &'a Logins,
     view: &'a View,
-    setter: Principal,
+    owner: Principal,
     /// The question for a virtual host, with the tenant's address.
     enter: Question,
 }
 
 impl Check<'_> {
-    /// Checks that the setter may use a URI, and that the user of a local one has the permission that it `needs`.
+    /// Checks that the owner may use a URI, and that the user of a local one has the permission that it `needs`.
     async fn uri(&self, uri: &Uri, needs: Option<&Question>) -> Result<(), String> {
         if let Some(key) = FILE_OPTIONS.into_iter().find(|key| uri.option(key).is_some()) {
             return Err(format!("only an administrator may set {key} in \"{}\"", uri.shown));
@@ -58,9 +58,9 @@ impl Check<'_> {
         if !uri.host.is_empty() {
             return Ok(());
         }
-        if acts_as(&self.setter, uri) {
+        if acts_as(&self.owner, uri) {
             for question in std::iter::once(&self.enter).chain(needs) {
-                self.ask(&self.setter, &uri.vhost, question).await?;
+                self.ask(&self.owner, &uri.vhost, question).await?;
             }
         } else if self.logins.chain == [BackendKind::Internal.into()] {
             // With other backends, only the login tells who the URI's user is. That user's further permissions are not

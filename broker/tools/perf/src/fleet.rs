@@ -1,10 +1,10 @@
-//! `--crowd`: many idle MQTT devices with clean sessions, which move to the other nodes when theirs dies.
+//! `--fleet`: many idle MQTT devices with clean sessions, which move to the other nodes when theirs dies.
 //!
 //! ```text
 //! all devices connect and subscribe at once -> a broadcast must reach each -> idle until one loses its connection -> again
 //! ```
 //!
-//! Several processes can share a crowd: client ids contain the process id, and each process awaits only its own
+//! Several processes can share a fleet: client ids contain the process id, and each process awaits only its own
 //! broadcasts.
 
 use std::io::{self, Write};
@@ -33,7 +33,7 @@ const DEVICES_PER_ADDRESS: u32 = 1000;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-struct Crowd {
+struct Fleet {
     options: Options,
     size: u32,
     /// The address of each `--uri`.
@@ -55,7 +55,7 @@ struct State {
     reached: u32,
 }
 
-/// Runs a crowd of `size` devices for `--seconds` after its first wave, or until SIGINT or SIGTERM, and writes a line for
+/// Runs a fleet of `size` devices for `--seconds` after its first wave, or until SIGINT or SIGTERM, and writes a line for
 /// each wave to `out`. Fails if a wave or its broadcast is not complete at the end, or stalls.
 pub fn run(options: Options, size: u32, out: &mut impl Write) -> Result<(), Error> {
     super::runtime(options.threads)?.block_on(async {
@@ -65,20 +65,20 @@ pub fn run(options: Options, size: u32, out: &mut impl Write) -> Result<(), Erro
             addresses.push(found.ok_or_else(|| io::Error::from(io::ErrorKind::NotFound))?);
         }
         let state = Mutex::new(State { began: Some(Instant::now()), ..State::default() });
-        let crowd = Arc::new(Crowd { options, size, addresses, state });
+        let fleet = Arc::new(Fleet { options, size, addresses, state });
         let (mut interrupt, mut terminate) = (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
-        (0..size).for_each(|number| drop(tokio::spawn(crowd.clone().device(number))));
+        (0..size).for_each(|number| drop(tokio::spawn(fleet.clone().device(number))));
         tokio::select! {
-            watched = crowd.watch(out) => return watched,
+            watched = fleet.watch(out) => return watched,
             _ = interrupt.recv() => {}
             _ = terminate.recv() => {}
         }
-        let state = crowd.state();
-        if state.subscribed.min(state.reached) < size { Err(Error::Incomplete(crowd.describe(&state))) } else { Ok(()) }
+        let state = fleet.state();
+        if state.subscribed.min(state.reached) < size { Err(Error::Incomplete(fleet.describe(&state))) } else { Ok(()) }
     })
 }
 
-impl Crowd {
+impl Fleet {
     fn state(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }

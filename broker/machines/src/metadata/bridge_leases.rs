@@ -1,4 +1,4 @@
-//! Which node runs each bridge, and how far a shovel has come. The nodes decide; the machine only orders their claims.
+//! Which node runs each bridge, and how far a shovel has come. The nodes decide; the machine only orders their leases.
 
 use serde::{Deserialize, Serialize};
 
@@ -7,13 +7,13 @@ use super::{Catalog, NodeIncarnation, Parameter};
 
 /// The right to run a bridge.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Claim {
-    /// Grows with each change of the owner. 0: the bridge has no claim.
+pub struct BridgeLease {
+    /// Grows with each change of the holder. 0: the bridge has no lease.
     pub epoch: u64,
-    pub owner: Option<NodeIncarnation>,
+    pub holder: Option<NodeIncarnation>,
 }
 
-/// What a shovel's next owner goes on from.
+/// What a shovel's next holder goes on from.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Checkpoint {
     /// The messages to move before the shovel deletes itself.
@@ -35,7 +35,7 @@ pub struct StreamStart {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum ClaimStep {
+pub enum LeaseStep {
     Take(NodeIncarnation),
     Release,
     /// The bridge is removed, and nothing is left to clean up.
@@ -52,22 +52,22 @@ impl Parameter {
 }
 
 impl Catalog {
-    /// The claims by the numbers of their bridges.
-    pub fn claims(&self) -> impl Iterator<Item = (u64, Claim)> {
-        self.claims.iter().map(|(bridge, claim)| (*bridge, *claim))
+    /// The leases by the numbers of their bridges.
+    pub fn bridge_leases(&self) -> impl Iterator<Item = (u64, BridgeLease)> {
+        self.bridge_leases.iter().map(|(bridge, lease)| (*bridge, *lease))
     }
 }
 
-pub(super) fn apply(edit: &mut Edit<'_>, bridge: u64, epoch: u64, step: ClaimStep) {
-    let Catalog { claims, parameters, .. } = edit.catalog;
-    if claims.get(&bridge).map_or(0, |claim| claim.epoch) != epoch {
+pub(super) fn apply(edit: &mut Edit<'_>, bridge: u64, epoch: u64, step: LeaseStep) {
+    let Catalog { bridge_leases: leases, parameters, .. } = edit.catalog;
+    if leases.get(&bridge).map_or(0, |lease| lease.epoch) != epoch {
         return;
     }
     match step {
-        ClaimStep::Take(owner) => drop(claims.insert(bridge, Claim { epoch: edit.id, owner: Some(owner) })),
-        ClaimStep::Release => drop(claims.insert(bridge, Claim { epoch: edit.id, owner: None })),
-        ClaimStep::Forget => drop(claims.remove(&bridge)),
-        ClaimStep::Record(new) => {
+        LeaseStep::Take(holder) => drop(leases.insert(bridge, BridgeLease { epoch: edit.id, holder: Some(holder) })),
+        LeaseStep::Release => drop(leases.insert(bridge, BridgeLease { epoch: edit.id, holder: None })),
+        LeaseStep::Forget => drop(leases.remove(&bridge)),
+        LeaseStep::Record(new) => {
             let Some(known) = parameters.get(&new.key()) else { return };
             let mut updated = Parameter::clone(known);
             updated.substitute = new.substitute.clone().or(updated.substitute);

@@ -9,7 +9,7 @@ use serde_json::{Map, Value};
 pub(super) use warren_admin::Reported;
 use warren_admin::queue_row::Replicas;
 use warren_cluster::GroupId;
-pub(super) use warren_directory::statistics::ExchangeFigures as Exchanges;
+pub(super) use warren_directory::statistics::ExchangeMetrics as Exchanges;
 use warren_directory::statistics::{RowKind, Spans, Sums};
 use warren_machines::metadata::Queue;
 
@@ -49,7 +49,7 @@ pub(super) fn spans(call: &Call) -> Result<Spans, Response> {
 }
 
 impl Api {
-    pub(super) async fn vhost_figures(&self, spans: Spans) -> BTreeMap<String, Sums> {
+    pub(super) async fn vhost_metrics(&self, spans: Spans) -> BTreeMap<String, Sums> {
         let mut vhosts = BTreeMap::<_, Sums>::new();
         for (_, (vhost, sums)) in self.admin.statistics::<(String, Sums)>(RowKind::Vhosts, spans).await {
             vhosts.entry(vhost).or_default().add(&sums);
@@ -58,7 +58,7 @@ impl Api {
     }
 
     /// Statistics of the exchanges that have been published to, optionally filtered by vhost and name.
-    pub(super) async fn exchange_figures(&self, vhost: Option<&str>, name: Option<&str>, spans: Spans) -> Exchanges {
+    pub(super) async fn exchange_metrics(&self, vhost: Option<&str>, name: Option<&str>, spans: Spans) -> Exchanges {
         let kind = RowKind::Exchanges { vhost: vhost.map(str::to_owned), name: name.map(str::to_owned) };
         let mut exchanges = Exchanges::default();
         for (_, (key, messages)) in self.admin.statistics(kind, spans).await {
@@ -76,11 +76,11 @@ impl Api {
         let spans = spans(call)?;
         if spans != Spans::default() && (1..=QUEUES_WITH_SAMPLES_MAX).contains(&queues.len()) {
             return Ok(Rc::new(
-                self.admin.queue_figures(queues.iter().map(|queue| queue.group).collect(), spans).await,
+                self.admin.queue_metrics(queues.iter().map(|queue| queue.group).collect(), spans).await,
             ));
         }
         let api = self.clone();
-        let query = async move { api.admin.queue_figures(Vec::new(), Spans::default()).await };
+        let query = async move { api.admin.queue_metrics(Vec::new(), Spans::default()).await };
         // With many queues a refresh is slow, so serve the previous result and refresh it for the next request.
         Ok(self.caches.leaders.get_or_stale(|_, age| queues.len() > QUERIED_MAX && age < STALENESS_MAX, query).await)
     }
@@ -93,7 +93,7 @@ impl Api {
         leaders: &Reported,
         needs_query: fn(&Queue) -> bool,
     ) -> Rc<Replicas> {
-        let is_led = |group| leaders.get(group).is_some_and(|(_, figures)| figures.stand_in_at.is_none());
+        let is_led = |group| leaders.get(group).is_some_and(|(_, metrics)| metrics.stand_in_at.is_none());
         let asked = queues.iter().filter(|queue| !is_led(&queue.group) || needs_query(queue));
         self.query_replicas(asked.take(QUERIED_MAX).map(|queue| queue.group).collect()).await
     }

@@ -8,13 +8,13 @@ pub(super) fn is_default<T: Default + PartialEq>(value: &T) -> bool {
 }
 
 /// A struct of named integer counters or gauges.
-pub trait Figures: Copy + Default + PartialEq + From<Vec<u64>> {
+pub trait MetricGroup: Copy + Default + PartialEq + From<Vec<u64>> {
     /// The names, in the order of the fields.
     const NAMES: &'static [&'static str];
     /// The field names with the suffix `_details`, under which the HTTP API reports rates.
     const DETAILS: &'static [&'static str];
 
-    /// The value at `index` of [`Figures::NAMES`], or 0 if the index is out of range.
+    /// The value at `index` of [`MetricGroup::NAMES`], or 0 if the index is out of range.
     fn at(&self, index: usize) -> u64;
 
     /// Updates a sum when one of its terms changes from `old` to `new`.
@@ -26,8 +26,8 @@ pub trait Figures: Copy + Default + PartialEq + From<Vec<u64>> {
     }
 }
 
-/// Between nodes, a group is a list of numbers, so a new figure belongs at the end of its group.
-macro_rules! figures {
+/// Between nodes, a group is a list of numbers, so a new metric belongs at the end of its group.
+macro_rules! metrics {
     ($($(#[$doc:meta])* $name:ident { $($(#[$field_doc:meta])* $field:ident,)* })*) => {$(
         $(#[$doc])*
         #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -37,8 +37,8 @@ macro_rules! figures {
         }
 
         impl From<$name> for Vec<u64> {
-            fn from(figures: $name) -> Self {
-                vec![$(figures.$field,)*]
+            fn from(metrics: $name) -> Self {
+                vec![$(metrics.$field,)*]
             }
         }
 
@@ -49,7 +49,7 @@ macro_rules! figures {
             }
         }
 
-        impl Figures for $name {
+        impl MetricGroup for $name {
             const NAMES: &'static [&'static str] = &[$(stringify!($field),)*];
             const DETAILS: &'static [&'static str] = &[$(concat!(stringify!($field), "_details"),)*];
 
@@ -65,7 +65,7 @@ macro_rules! figures {
     )*};
 }
 
-figures! {
+metrics! {
     /// `message_stats` of queues, channels, vhosts and nodes.
     Messages {
         /// Messages published.
@@ -200,7 +200,7 @@ figures! {
         messages_delayed,
         /// Dead letters not yet confirmed by their target queues.
         messages_dlx,
-        /// 1 for a queue whose figures come from a replica that does not lead.
+        /// 1 for a queue whose metrics come from a replica that does not lead.
         stand_ins,
         /// Payload bytes of the dead letters.
         message_bytes_dlx,

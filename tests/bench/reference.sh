@@ -20,19 +20,19 @@ build_reference() {
   WARREN_REFERENCE_BIN=$target/reference/$commit-$(cargo --version | cut -d ' ' -f 2)
   [ ! -x "$WARREN_REFERENCE_BIN/warren" ] || [ ! -d "$WARREN_REFERENCE_BIN/deploy" ] || return 0
   rm -rf "$target/reference"
-  mkdir -p "$work/source" "$work/target/release" "$WARREN_REFERENCE_BIN"
+  mkdir -p "$work/source" "$work/target/debug" "$WARREN_REFERENCE_BIN"
   git -C "$TOP" archive "$commit" | tar -x -C "$work/source"
   # In a shared target directory, cargo would take one tree's crates for the other's. So the reference gets a copy of
   # the compiled dependencies, without our own crates and without the test programs.
-  if [ -d "$target/release/deps" ]; then
-    env -C "$target/release" find .fingerprint build deps -mindepth 1 -maxdepth 1 ! -name '*warren*' \
-      \( -type d -o -name '*.*' \) -exec cp -a --parents -t "$work/target/release" {} +
+  if [ -d "$target/debug/deps" ]; then
+    env -C "$target/debug" find .fingerprint build deps -mindepth 1 -maxdepth 1 ! -name '*warren*' \
+      \( -type d -o -name '*.*' \) -exec cp -a --parents -t "$work/target/debug" {} +
   fi
   # RocksDB is compiled again if the path of deploy/c++ changes, so use this tree's configuration if it is the same.
   git -C "$TOP" diff --quiet "$commit" -- .cargo deploy/c++ || configured=$work/source
   CARGO_TARGET_DIR=$work/target build "the reference" env -C "$configured" \
-    cargo build --release --locked --workspace --bins --manifest-path "$work/source/Cargo.toml" --target-dir "$work/target"
-  mv "$work/target/release/warren" "$work/source/deploy" "$WARREN_REFERENCE_BIN"
+    cargo build --locked --workspace --bins --manifest-path "$work/source/Cargo.toml" --target-dir "$work/target"
+  mv "$work/target/debug/warren" "$work/source/deploy" "$WARREN_REFERENCE_BIN"
   rm -rf "$work"
 }
 

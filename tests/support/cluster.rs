@@ -1,7 +1,7 @@
 //! A cluster of three real processes with a directory and ports of its own, for tests that kill them.
 //!
 //! Nodes are numbered from 0. Dropping a cluster kills its processes by pid; its directory is kept if the test failed.
-//! `WARREN_TEST_LOG` sets the nodes' log filter (`debug`, `warn,warren_runtime=debug`).
+//! `WARREN_TEST_LOG` sets the nodes' log filter (`debug`, `warn,warren_replicas=debug`).
 //!
 //! Tests mostly wait for elections and restarts, so each test thread runs its cluster alongside the others.
 //! [`Cluster::prepare_alone`] is for a test that other clusters could disturb.

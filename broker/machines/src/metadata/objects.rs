@@ -580,7 +580,7 @@ impl User {
         self.password.as_ref().filter(|_| !password.is_empty())
     }
 
-    /// Whether `password` is this user's. Some hash algorithms are slow: see the runtime's `Passwords`.
+    /// Whether `password` is this user's. Some hash algorithms are slow: see the session's `Passwords`.
     pub fn verify_password(&self, password: &[u8]) -> bool {
         self.hash_for(password).is_some_and(|hash| hash.verify(password))
     }

@@ -14,7 +14,7 @@ use warren_directory::contain::contain_future;
 
 use super::body::{self, ChunkSink};
 use super::response::{Handled, Response};
-use super::{console, metrics, queues};
+use super::{console, metrics, queues, statistics};
 
 /// A query's result is kept for this multiple of the query's duration, up to [`AGE_MAX`], so that a small cluster's
 /// statistics stay fresh.

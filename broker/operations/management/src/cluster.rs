@@ -20,7 +20,7 @@ use super::objects::fields;
 use super::outage::need_majority;
 use super::request::Call;
 use super::response::{Handled, Response};
-use super::{Api, list, metrics};
+use super::{Api, list, statistics};
 
 /// A placeholder, because clients parse Erlang's major version.
 pub(super) const ERLANG_VERSION: &str = "27";

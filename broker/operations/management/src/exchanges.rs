@@ -14,7 +14,7 @@ use super::client::short;
 use super::objects::fields;
 use super::request::Call;
 use super::response::{Handled, Response};
-use super::{Api, list, metrics, queues};
+use super::{Api, list, queues, statistics};
 
 pub(super) async fn list(api: Rc<Api>, call: Call) -> Handled {
     let catalog = api.admin.catalog();

@@ -11,7 +11,7 @@ use warren_machines::metadata::{Catalog, VHOST_LIMITS, Vhost};
 use super::access::{may_list, user_of};
 use super::request::Call;
 use super::response::{Handled, Response};
-use super::{Api, list, metrics, verbs};
+use super::{Api, list, statistics, verbs};
 
 fn known(catalog: &Catalog, call: &Call) -> Result<Arc<Vhost>, Response> {
     catalog.vhost(call.name("vhost")).cloned().ok_or_else(Response::not_found)

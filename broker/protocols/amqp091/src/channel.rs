@@ -68,7 +68,7 @@ struct Address {
 
 /// A completely received message.
 #[derive(Debug)]
-struct Message {
+struct Incoming {
     address: Address,
     properties: Bytes,
     /// The payloads of its body frames.
@@ -81,7 +81,7 @@ enum Assembly {
     /// basic.publish was received, the content header is next.
     Header(Address),
     /// Body frames with `missing` more bytes are next. `cost` is this message's part of [`Client::unfinished_bytes`].
-    Body { message: Message, missing: u64, cost: usize },
+    Body { message: Incoming, missing: u64, cost: usize },
 }
 
 /// The state of one AMQP channel.
@@ -225,14 +225,14 @@ impl Channel {
         }
         client.session.announce(size)?;
         self.is_detached = false;
-        let message = Message { address, properties: header.properties, parts: std::mem::take(&mut client.parts) };
+        let message = Incoming { address, properties: header.properties, parts: std::mem::take(&mut client.parts) };
         self.on_part(client, message, size, payload.len())
     }
 
     fn on_body(
         &mut self,
         client: &mut Client,
-        mut message: Message,
+        mut message: Incoming,
         (missing, cost): (u64, usize),
         part: Bytes,
     ) -> Result<Step, Fault> {
@@ -250,7 +250,13 @@ impl Channel {
 
     /// Publishes the message if its body is complete, otherwise waits for the next body frame. `missing` is the number
     /// of bytes still to come, `cost` the memory that the received parts take up.
-    fn on_part(&mut self, client: &mut Client, mut message: Message, missing: u64, cost: usize) -> Result<Step, Fault> {
+    fn on_part(
+        &mut self,
+        client: &mut Client,
+        mut message: Incoming,
+        missing: u64,
+        cost: usize,
+    ) -> Result<Step, Fault> {
         if missing > 0 {
             client.unfinished_bytes += cost;
             self.assembly = Some(Assembly::Body { message, missing, cost });

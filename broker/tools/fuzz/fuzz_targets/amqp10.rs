@@ -7,14 +7,22 @@
 
 use bytes::{Bytes, BytesMut};
 use libfuzzer_sys::fuzz_target;
-use warren_amqp10::codec::frame;
-use warren_amqp10::codec::performative::{Field as _, Performative};
 use warren_model::amqp10::filter::Expressions;
 use warren_model::amqp10::message::{Attempt, Incoming, Sections, merge_annotations, put_head};
 use warren_model::amqp10::{Value, Writer, address, convert};
 use warren_model::message::Message;
 use warren_model::types::{Table, peek_properties};
 use warren_proto::record::{Format, Publish};
+
+use self::protocol::codec::frame;
+use self::protocol::codec::performative::{Field as _, Performative};
+
+// The rest of its crate would bring a whole node into the fuzzer's build.
+#[path = "../../../protocols/amqp10/src"]
+#[allow(dead_code, unused_imports)]
+mod protocol {
+    pub mod codec;
+}
 
 /// The message for filters: it has the subject `ab`, and the application property `n` = 5.
 const FILTERED: &[u8] = b"\0\x53\x73\xc0\x08\x04\x40\x40\x40\xa1\x02ab\0\x53\x74\xc1\x06\x02\xa1\x01n\x54\x05";

@@ -5,13 +5,21 @@
 
 use bytes::BytesMut;
 use libfuzzer_sys::fuzz_target;
-use warren_mqtt::codec::{Packet, Publish, Version, peek_version};
 use warren_model::amqp10::message::Sections;
 use warren_model::message::content::Content;
 use warren_model::types::peek_properties;
 use warren_model::mqtt::message::{Incoming, Outgoing};
 use warren_model::mqtt::topic::Mapping;
 use warren_proto::record;
+
+use self::protocol::codec::{Packet, Publish, Version, peek_version};
+
+// The rest of its crate would bring a whole node into the fuzzer's build.
+#[path = "../../../protocols/mqtt/src"]
+#[allow(dead_code, unused_imports)]
+mod protocol {
+    pub mod codec;
+}
 
 fuzz_target!(|data: &[u8]| {
     peek_version(data);

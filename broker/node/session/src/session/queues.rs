@@ -1,5 +1,5 @@
-//! The queues that a session uses: a [`QueueClient`] for each, which of them have something to send, and totals over
-//! all.
+//! The queues that a session uses: a [`QueueClient`] for each, which of them have something to send, totals over all, and
+//! the way to their leaders.
 
 use std::collections::VecDeque;
 use std::sync::Arc;

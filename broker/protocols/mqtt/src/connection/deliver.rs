@@ -4,7 +4,7 @@
 //! The connection matches each message with its own subscriptions, which gives the QoS, the identifiers and No Local.
 //!
 //! The packet id of a message from the session's own queue follows from its number there, so every later connection uses
-//! the same one. With QoS 2, PUBREL waits until the queue has the receipt: see `core/src/queue/machine/mqtt.rs`.
+//! the same one. With QoS 2, PUBREL waits until the queue has the receipt: see the machines' `queue/receipts.rs`.
 
 use std::collections::{BTreeMap, VecDeque};
 

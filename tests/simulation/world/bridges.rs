@@ -148,7 +148,7 @@ impl Bridging<'_> {
             let placement = Placement::on(vec![1, 2, 3], self.world.work.from(1, 3));
             let (vhost, name) = ("/".into(), name.into());
             let declare =
-                DeclareQueue { vhost, name, durable: true, auto_delete, exclusive_holder: None, arguments, placement };
+                DeclareQueue { vhost, name, durable: true, auto_delete, exclusive_owner: None, arguments, placement };
             self.world.change(1, Change::DeclareQueue(declare))?;
         }
         for name in [TARGET, AWAY] {

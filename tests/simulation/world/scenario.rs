@@ -266,7 +266,7 @@ impl World {
             name: "reply".into(),
             durable: true,
             auto_delete: false,
-            exclusive_holder: None,
+            exclusive_owner: None,
             arguments: Table::new(),
             placement: Placement::on(vec![healthy], healthy),
         };

@@ -18,7 +18,7 @@ pub(crate) static OPTIONS: LazyLock<Vec<Opt<Config>>> = LazyLock::new(|| {
 });
 
 /// The option with this key.
-pub fn find(key: &str) -> Option<&'static Opt<Config>> {
+pub(crate) fn find(key: &str) -> Option<&'static Opt<Config>> {
     OPTIONS.iter().find(|option| key.split_once('.') == Some((option.section, &option.name)))
 }
 

@@ -484,9 +484,9 @@ impl Connection {
             return Ok(());
         }
         // The session's own queue ends the consumer of an earlier owner, whose node may be cut off.
-        let owner =
+        let holder =
             hold.filter.is_empty().then_some(LeaseHolder { bridge: LeaseHolder::CLIENT, epoch: self.client.epoch });
-        let consume = Consume { prefetch: self.client.window, owner, ..Consume::default() };
+        let consume = Consume { prefetch: self.client.window, holder, ..Consume::default() };
         let consumer = self.session.consume(self.channel, &hold.queue, "mqtt", consume)?;
         self.subscriptions.sources.push(Source { hold: hold.clone(), consumer });
         Err(Stop::Wait(Awaits::Consumer))

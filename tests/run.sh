@@ -2,11 +2,12 @@
 # Builds and runs tests: tests/run.sh [-v] [SUITE... | long | all]
 # Without a name, it runs these, which need nothing but what the build needs:
 #   unit         tests inside the crates, and of the scripts; PROPTEST_RNG_SEED (1) chooses the property tests' inputs
-#   simulation   a whole cluster's cores in one thread per seed: the first seeds, those that once found a bug, and
-#                injected bugs that must be caught
+#   simulation   a whole cluster's cores in one thread per seed: the first seeds, and those that once found a bug
 #   conformance  AMQP 0-9-1, 1.0 and HTTP over raw sockets: three nodes, with clients and their queues' leaders apart
 #   durability   confirmed messages survive when nodes are killed
 # The others install what they need from Debian and other registries. `long` is these, and `all` adds the first four:
+#   mutations    the simulation must catch each injected bug
+#   operations   real nodes with damaged stores, full disks, upgrades, bridges, TLS, logins and operators' commands
 #   chaos        disk and clock faults, and partitions of five nodes in network namespaces; needs root or sudo
 #   hostile      malicious clients harm neither a node nor another client; each attack takes HOSTILE_S (2) seconds
 #   console      the web console in Chromium
@@ -37,11 +38,13 @@ TOP=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)
 . "$TOP/deploy/prepare.sh"
 
 QUICK=(unit simulation conformance durability)
-LONG=(chaos hostile console interop single seeds fuzz)
+LONG=(mutations operations chaos hostile console interop single seeds fuzz)
 SUITES=("${QUICK[@]}" "${LONG[@]}" clients strict image logins mqtt oracle migration)
 # The suites that wait for timers and disks, and those that need the machine for themselves.
-WAITING=(chaos hostile durability interop)
+WAITING=(chaos hostile durability operations interop)
 ALONE=(strict image)
+# The modules of tests/durability that make the suite `durability`. All others are `operations`.
+DURABILITY=(amqp10 broadcasts consumers dead_letters delays drill kills liveness members minority mqtt nodes streams transactions)
 export PROPTEST_RNG_SEED=${PROPTEST_RNG_SEED:-1}
 
 [ "${1:-}" != fresh ] || exec "$TOP/tests/install/fresh.sh" "${@:2}"
@@ -148,7 +151,8 @@ build_tests() {
     case $suite in
       unit | fuzz) is_in --tests "${targets[@]}" || targets+=(--tests) ;;
       simulation | conformance | durability | chaos) targets+=(--test "$suite") ;;
-      seeds) targets+=(--test simulation) ;;
+      operations) targets+=(--test durability) ;;
+      seeds | mutations) targets+=(--test simulation) ;;
       single) targets+=(--test conformance) ;;
     esac
   done
@@ -166,10 +170,12 @@ unit() {
   cargo test --workspace --no-fail-fast --lib --bins "${targets[@]}"
 }
 
-# It takes all processors and has no real timers, so the suite beside it goes first.
-simulation() { nice cargo test --workspace --test simulation; }
+# These take all processors and have no real timers, so the suite beside them goes first.
+simulation() { nice cargo test --workspace --test simulation -- --skip every_injected_bug; }
+mutations() { nice cargo test --workspace --test simulation -- every_injected_bug; }
 conformance() { test_binary conformance; }
-durability() { test_binary durability; }
+durability() { test_binary durability -- "${DURABILITY[@]/%/::}"; }
+operations() { local modules=("${DURABILITY[@]/%/::}"); test_binary durability -- "${modules[@]/#/--skip=}"; }
 single() { WARREN_NODES=1 conformance; }
 
 seeds() {

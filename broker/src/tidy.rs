@@ -24,9 +24,9 @@ const IMPURE: [&str; 6] = ["actix", "tokio", "tonic", "rocksdb", "Instant", "Sys
 const PURE: [(&str, &str, &str); 7] = [
     ("protocols/amqp091", "channel connection", ""),
     ("protocols/amqp10", "channel codec connection management", ""),
-    ("protocols/mqtt", "codec connection inbox store", ""),
+    ("protocols/mqtt", "codec connection inbox/machine store", ""),
     ("services/bridge", "leases port pump", ""),
-    ("node/replicas", "replicas", "replicas/actor replicas/exchange replicas/metadata replicas/owner"),
+    ("node/replicas", "replicas", "replicas/actor replicas/exchange replicas/metadata replicas/orphans replicas/owner"),
     ("node/session", "session", "session/catch_up session/host"),
     ("../cluster", "group liveness", "group/shell"),
 ];
@@ -110,7 +110,12 @@ fn top_level(group: &str) -> Vec<&str> {
 
 /// Which module of a crate uses which others. What is defined or exported again in `lib.rs` belongs to the module `lib`.
 fn uses(name: &str) -> BTreeMap<String, BTreeSet<String>> {
-    let sources = sources(name);
+    // A format's `message` is a layer above the stored message, and the rest of the format is one below it.
+    let apart = |text: &str| text.replace("amqp10/message", "amqp10_message").replace("mqtt/message", "mqtt_message");
+    let sources = sources(name)
+        .into_iter()
+        .map(|(file, text)| (apart(&file), apart(&text.replace("::", "/")).replace('/', "::")));
+    let sources = Vec::from_iter(sources);
     let module_of = |file: &str| file.split('/').next().unwrap_or_default().to_owned();
     let modules: BTreeSet<String> = sources.iter().map(|(file, _)| module_of(file)).collect();
     let mut uses: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
@@ -118,7 +123,7 @@ fn uses(name: &str) -> BTreeMap<String, BTreeSet<String>> {
         let mut names = used(text, "crate::");
         if file == "lib" {
             names.extend(modules.iter().filter(|module| text.contains(&format!("{module}::"))).map(String::as_str));
-        } else if !file.contains('/') {
+        } else if !file.contains('/') && !file.ends_with("_message") {
             names.extend(used(text, "super::"));
         }
         let others = names.into_iter().map(|name| if modules.contains(name) { name } else { "lib" }.to_owned());

@@ -270,7 +270,7 @@ fn messages_come_back_as_they_were_and_bad_input_changes_nothing() {
     };
     for (bytes, why) in [
         (flipped(0), "is not a backup"),
-        (flipped(9), "has format version 257"),
+        (flipped(9), "has format version 258"),
         (flipped(15), "is damaged in the record at byte 12"),
         (flipped(whole.len() - 20), "is damaged"),
         ([&whole[..], b"x"].concat(), "is damaged"),

@@ -10,10 +10,12 @@ mod messages;
 mod nodes;
 mod settings;
 
-static PROTOCOLS: OnceLock<Vec<fn() -> Vec<Command>>> = OnceLock::new();
+type Commands = fn() -> Vec<Command>;
+
+static PROTOCOLS: OnceLock<Vec<Commands>> = OnceLock::new();
 
 /// Adds the protocols' commands to the command line of this process. Only the first call counts.
-pub fn register(protocols: Vec<fn() -> Vec<Command>>) {
+pub fn register(protocols: Vec<Commands>) {
     PROTOCOLS.get_or_init(|| protocols);
 }
 

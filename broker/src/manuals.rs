@@ -4,12 +4,17 @@ use std::fs;
 use std::io;
 use std::path::Path;
 
-use clap::{Command, CommandFactory as _};
+use clap::Command;
 use clap_complete::Shell;
 
 /// Writes `man/PROGRAM.1`, and `SHELL/FILE` for bash, fish and zsh, below `dir`.
 pub fn write(dir: &Path) -> io::Result<()> {
-    let programs = [warren_config::command(), warren_ctl::command(), warren_perf::Options::command()];
+    let programs = [
+        warren_config::command(),
+        warren_ctl::command(),
+        #[cfg(feature = "perf")]
+        <warren_perf::Options as clap::CommandFactory>::command(),
+    ];
     for mut program in programs.map(|program| program.no_binary_name(false)) {
         let name = program.get_name().to_owned();
         fs::create_dir_all(dir.join("man"))?;

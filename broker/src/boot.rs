@@ -25,7 +25,7 @@ use warren_session::logins::Logins;
 use self::data::Data;
 use self::node::Node;
 use crate::process::terminated;
-use crate::{cluster_port, renewal, startup};
+use crate::{cluster_port, protocols, renewal, startup};
 
 mod data;
 mod node;
@@ -80,6 +80,10 @@ async fn run_node(config: Config, stage: Stage) -> anyhow::Result<Option<Stage>>
     impatience.abort();
     reporter.abort();
     if is_member {
+        if let Err(error) = protocols::check_stores(&node.admin.catalog()) {
+            node.stop().await?;
+            return Err(error.into());
+        }
         vanished::record_cluster_size(&config.node.data_dir, node.admin.clone());
         next = node.serve(&config, &certificates, actions_rx, &mut shutdown).await?;
     }

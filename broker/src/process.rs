@@ -2,7 +2,7 @@
 
 /// The value of a variable with which tests make a node misbehave. A release build has no such switches.
 pub(crate) fn test_switch(variable: &str) -> Option<String> {
-    std::env::var(variable).ok().filter(|_| cfg!(debug_assertions))
+    if cfg!(debug_assertions) { std::env::var(variable).ok() } else { None }
 }
 
 /// Waits for SIGTERM or SIGINT.

@@ -3,9 +3,12 @@
 use std::sync::LazyLock;
 
 use warren_admin::protocols::Protocols;
+use warren_machines::metadata::{Catalog, Purpose};
 use warren_protocol::Descriptor;
 use warren_replicas::queue::Kinds;
 use warren_session::session::Offer;
+
+use crate::process::test_switch;
 
 /// Of those that share a port, the first one answers a header that none knows.
 pub(crate) static ALL: &[Descriptor] = &[
@@ -28,7 +31,17 @@ pub fn register() {
 }
 
 pub(crate) fn kinds() -> Kinds {
-    Kinds(ALL.iter().flat_map(|protocol| protocol.machines).copied().collect())
+    let machines = ALL.iter().flat_map(|protocol| protocol.machines).copied();
+    Kinds(machines.filter(|_| test_switch("WARREN_TEST_NO_MACHINES").is_none()).collect())
+}
+
+/// Fails if the cluster has a store that this build cannot run. The node would count as one of its replicas, and never vote.
+pub(crate) fn check_stores(catalog: &Catalog) -> Result<(), warren_config::Error> {
+    let kinds = kinds();
+    for store in catalog.all_queues().filter(|queue| queue.purpose == Purpose::Store) {
+        kinds.of(store).map_err(|reason| warren_config::Error::Usage(format!("vhost '{}': {reason}", store.vhost)))?;
+    }
+    Ok(())
 }
 
 pub(crate) fn for_admin() -> Protocols {

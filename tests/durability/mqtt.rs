@@ -187,6 +187,26 @@ fn assert_state(cluster: &Cluster, node: usize, rounds: &[&str], mut waiting: Ve
 }
 
 #[test]
+fn a_session_with_a_pending_retained_message_is_listed_and_a_node_without_its_machine_keeps_it() {
+    let mut cluster = cluster_of_one();
+    let mut device = connect(&cluster, ALONE, &persistent("device"));
+    device.publish(Publish { retain: true, ..message("state", 1, "kept") });
+    device.subscribe("state", 1);
+    assert_eq!(text(&device.receive()), "kept");
+    device.disconnect();
+    assert_eq!(cluster.rows(ALONE, &["list_mqtt_sessions"]).map(|rows| rows.len()), Ok(1));
+
+    cluster.begin_faults();
+    cluster.stop(ALONE);
+    let failed = cluster.refused(ALONE, &[("WARREN_TEST_NO_MACHINES", "1")]);
+    assert_eq!(failed.status.code(), Some(78));
+    assert!(failed.log.contains("vhost '/': this node has no machine for 'amq.mqtt.store'"), "{}", failed.log);
+    cluster.start_node(ALONE);
+    assert_eq!(text(&connect(&cluster, ALONE, &persistent("device")).take()), "kept");
+    cluster.finish();
+}
+
+#[test]
 fn sessions_retained_messages_and_wills_survive_a_restart_and_a_backup() {
     let directory = tempfile::tempdir().expect("there is a directory for temporary files");
     let file = directory.path().join("backup").display().to_string();

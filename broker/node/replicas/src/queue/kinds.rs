@@ -59,7 +59,7 @@ impl Kinds {
     /// The machine of a protocol's queue with this name, or why this node cannot run it.
     pub fn named(&self, name: &str) -> Result<MachineKind, String> {
         let found = self.0.iter().find(|kind| name.starts_with(kind.name)).copied();
-        found.ok_or_else(|| format!("this node has no machine for '{name}': it was built without that protocol"))
+        found.ok_or_else(|| format!("this node has no machine for '{name}': start a build that has its protocol"))
     }
 }
 

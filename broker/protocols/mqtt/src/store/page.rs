@@ -66,7 +66,9 @@ impl StoreQuery {
         } else {
             let held = |client: &Client| client.holds.iter().map(|hold| hold.queue.len() + hold.filter.len()).sum();
             let found = store.clients(from).take_while(|(id, client)| takes(id, held(client)));
-            page.sessions = found.map(|(id, client)| (id.clone(), client.clone())).collect();
+            // No listing shows what is pending, and JSON has no form for its keys.
+            let listed = |client: &Client| Client { pending: Default::default(), ..client.clone() };
+            page.sessions = found.map(|(id, client)| (id.clone(), listed(client))).collect();
         }
         page
     }

@@ -77,7 +77,9 @@ fn words(text: &str) -> impl Iterator<Item = &str> {
 
 fn code(text: &str) -> String {
     let production = text.split("#[cfg(test)]\nmod tests {").next().unwrap_or_default();
-    let lines = production.lines().map(|line| line.split("//").next().unwrap_or_default());
+    let after = production.lines().zip([""].into_iter().chain(production.lines()));
+    let lines = after.filter(|(_, before)| before.trim() != "#[cfg(test)]").map(|(line, _)| line);
+    let lines = lines.map(|line| line.split("//").next().unwrap_or_default());
     lines.flat_map(|line| [line, "\n"]).collect()
 }
 

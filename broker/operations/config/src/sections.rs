@@ -110,7 +110,7 @@ sections! {
         /// Otherwise a node with an empty data directory bootstraps a new cluster.
         join: bool => switch(),
         /// The shared secret that authenticates nodes and warrenctl
-        /// At least [`crate::SECRET_LEN_MIN`] bytes, except in a cluster of one that only listens on loopback.
+        /// At least [`SECRET_LEN_MIN`] bytes, except in a cluster of one that only listens on loopback.
         secret: Secret => text("TEXT").secret(),
         /// The file that holds the secret
         secret_file: Option<PathBuf> => optional("FILE"),

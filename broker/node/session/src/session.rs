@@ -21,7 +21,7 @@
 //! | publishing | `is_alarmed` `block` `announce` `publish` `take_confirms` |
 //! | consuming | `consume` `consume_replies` `grant` `detach` `deliver` `next_tag` `count_untaken` `is_untaken_full` `settle` |
 //! | a protocol's own machines | `identify_client` `inbox` `call` `publish_to` `limited_queues` `count_deliveries` |
-//! | a shell, also a simulated one | `new` `id` `on_event` `complete` `on_tick` `on_lost` `set_alarms` `take_effects` `output` `on_written` `wants_input` `hold` `decide_reading` `end_turn` `has_logged_in` `is_drained` `is_over` `work` `unsettled_bytes` |
+//! | a shell, also a simulated one | `new` `id` `on_event` `complete` `on_tick` `on_lost` `set_alarms` `take_effects` `output` `on_written` `wants_input` `hold` `decide_reading` `end_turn` `has_logged_in` `is_drained` `is_over` `work` `unsettled_bytes` `expect_tls` `on_tls_established` `has_input_left` `is_output_filling` `is_node_busy` `watches_for_hang_up` `password` `on_dialed` `refuse_open` |
 //!
 //! Arguments and properties have the types of [`warren_model::types`].
 

@@ -1,4 +1,4 @@
-//! The session's side of a consumer's credit: see `machine/credit.rs`.
+//! The session's side of a consumer's credit: see `base/credit.rs`.
 //!
 //! A grant is a state, not a sum, so a newer one replaces one that has not left the session. It reaches a queue as a
 //! command, and a stream together with its reader's position.

@@ -1,4 +1,4 @@
-//! The session's side of early deliveries: see `machine/handover.rs`.
+//! The session's side of early deliveries: see `queue/handover.rs`.
 //!
 //! The session sends a receipt for each early delivery that it accepts. Receipts are commands, so they reach every later leader once,
 //! and before the settlement of the message. They wait for the session's next command, and cost no message of their own.

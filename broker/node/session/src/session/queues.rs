@@ -37,7 +37,7 @@ pub trait BatchSender {
 pub struct OutputBacklog {
     pub(crate) bytes: usize,
     /// Once this many bytes wait for the client's socket, deliveries are skipped, to be fetched again later: see
-    /// `queue/client/resync.rs`.
+    /// `client/resync.rs`.
     pub(crate) max: usize,
     /// The node's memory limit for unread output is used up, so that even a single message must not exceed `max`.
     pub(crate) is_node_full: bool,

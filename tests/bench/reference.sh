@@ -22,6 +22,8 @@ build_reference() {
   rm -rf "$target/reference"
   mkdir -p "$work/source" "$work/target/debug" "$WARREN_REFERENCE_BIN"
   git -C "$TOP" archive "$commit" | tar -x -C "$work/source"
+  # Both programs must have the same jemalloc.
+  [ ! -e "$TOP/.cargo/local.toml" ] || cp "$TOP/.cargo/local.toml" "$work/source/.cargo/"
   # In a shared target directory, cargo would take one tree's crates for the other's. So the reference gets a copy of
   # the compiled dependencies, without our own crates and without the test programs.
   if [ -d "$target/debug/deps" ]; then

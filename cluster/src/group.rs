@@ -12,32 +12,34 @@
 //! threads. Opening, repairing and installing a snapshot read the [`log::LogStore`] synchronously.
 //!
 //! A group does not tick while it is idle. Failures are detected per node, not per group, and arrive as
-//! [`Event::PeerDown`].
+//! [`Event::PeerDown`]. A group that stays idle is replaced by a [`DormantGroup`].
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use self::repair::Content;
 use bytes::{Buf, BufMut, Bytes};
-use raft::eraftpb::{EntryType, Message, MessageType};
-use raft::{RawNode, SnapshotStatus, StateRole};
-
-use crate::log::{self, Write};
-use crate::machine::{Machine, Meta};
-use crate::{GroupId, NodeId};
 use clock::Clock;
 use codec::EntryId;
 pub use codec::proposals;
+pub use dormant::DormantGroup;
 pub use members::{Reconfiguration, TargetMembers};
+use raft::eraftpb::{EntryType, Message, MessageType};
+use raft::{RawNode, SnapshotStatus, StateRole};
 pub use repair::RepairedBodies;
 pub use storage::CachesSize;
 use storage::LogView;
 pub use types::{Cache, Effect, Error, Event, Options, ProposeError, Role, Status, check_version, panic_if_told};
 
+use self::repair::Content;
+use crate::log::{self, Write};
+use crate::machine::{Machine, Meta};
+use crate::{GroupId, NodeId};
+
 mod clock;
 mod codec;
 mod compaction;
 mod confirmation;
+mod dormant;
 pub mod forced_recovery;
 mod log_loss;
 mod members;
@@ -166,6 +168,8 @@ pub struct GroupCore<M: Machine> {
     /// The index after which some member needs the log, as the leader last said. An append carries it in `reject_hint`,
     /// which Raft uses only in responses.
     held_by_all: u64,
+    /// The index up to which all members have the log, as the leader's last heartbeat said, also in `reject_hint`.
+    level_index: u64,
     /// Ticks left in which a leader keeps ticking.
     active_ticks: u32,
     heartbeats: Heartbeats,
@@ -278,6 +282,11 @@ impl<M: Machine> GroupCore<M> {
             || self.is_repairing()
             || self.damage.is_some()
             || (raft.state == StateRole::Leader && leads_on)
+    }
+
+    /// Like [`GroupCore::is_active`], but false for a leader that only waits whether anything else comes.
+    pub fn is_working(&self) -> bool {
+        self.is_active() && !(self.role == Role::Leader && self.is_replicated())
     }
 
     /// The part of the log that is in memory.
@@ -536,6 +545,9 @@ impl<M: Machine> GroupCore<M> {
         if message.get_msg_type() == MessageType::MsgAppend && message.term >= self.raw.raft.term {
             self.held_by_all = message.reject_hint;
         }
+        if message.get_msg_type() == MessageType::MsgHeartbeat && message.term >= self.raw.raft.term {
+            self.level_index = message.reject_hint;
+        }
         let from = message.from;
         if matches!(message.get_msg_type(), MessageType::MsgHeartbeatResponse | MessageType::MsgAppendResponse) {
             self.heartbeats.answered();
@@ -616,9 +628,11 @@ impl<M: Machine> GroupCore<M> {
             // No peer is reachable, so missing answers are no reason to back off.
             self.heartbeats.answered();
         }
-        if self.heartbeats.tick() {
+        if self.is_replicated() {
+            self.active_ticks = self.active_ticks.saturating_sub(1);
+        } else if self.heartbeats.tick() {
             self.raw.ping();
-            self.active_ticks = if self.is_replicated() { self.active_ticks.saturating_sub(1) } else { ACTIVE_TICKS };
+            self.active_ticks = ACTIVE_TICKS;
         }
     }
 
@@ -735,6 +749,8 @@ impl<M: Machine> GroupCore<M> {
         let there = self.raw.raft.prs().get(peer).is_some() && !self.unreachable.contains(&peer);
         if self.raw.raft.state == StateRole::Leader && there {
             self.raw.report_unreachable(peer);
+            // The heartbeats go on until the peer has answered one.
+            self.raw.raft.mut_prs().get_mut(peer).into_iter().for_each(|progress| progress.committed_index = 0);
             self.active_ticks = ACTIVE_TICKS;
             self.raw.ping();
         }

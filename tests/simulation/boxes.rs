@@ -9,6 +9,8 @@ use warren_directory::directory::{Inbound, SessionEvent};
 use warren_directory::mailbox::{Mailbox, Refused};
 use warren_directory::metadata::Submit;
 use warren_machines::metadata::Queue;
+use warren_replicas::queue::handle::SweepEvent;
+use warren_replicas::queue::supervisor::SupervisedReplica;
 use warren_replicas::replicas::metadata::PeerEvent;
 use warren_replicas::replicas::owner::OwnerEvent;
 
@@ -16,6 +18,7 @@ use warren_replicas::replicas::owner::OwnerEvent;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Target {
     Metadata,
+    Sweep,
     Queue(GroupId),
     /// A session, identified by the simulation's connection key.
     Session(u64),
@@ -28,8 +31,11 @@ pub(crate) enum Letter {
     PeerEvent(PeerEvent),
     OwnerEvent(OwnerEvent),
     Session(SessionEvent),
-    /// Starts the queue's actor.
+    Sweep(SweepEvent),
+    /// Starts the actor of a transient queue.
     Begin(Arc<Queue>),
+    /// Starts the actor of a replica.
+    Wake(Box<SupervisedReplica>),
 }
 
 #[derive(Default)]
@@ -66,11 +72,10 @@ impl Boxes {
     }
 
     /// Starts a queue's actor, ahead of anything else in its mailbox.
-    pub(crate) fn begin(&self, queue: Arc<Queue>) {
-        let target = Target::Queue(queue.group);
+    pub(crate) fn begin(&self, target: Target, letter: Letter) {
         // Reopen the mailbox: the queue may have moved away from this node and back.
         self.state.lock().expect("one thread").closed.retain(|closed| *closed != target);
-        let _ = self.put(target, Letter::Begin(queue), false);
+        let _ = self.put(target, letter, false);
     }
 
     pub(crate) fn take_filled(&self) -> Vec<Target> {
@@ -84,6 +89,12 @@ impl Boxes {
         state.closed.push(target);
         // An inbox's round sends a letter when it is dropped.
         drop((state, letters));
+    }
+
+    /// Drops all letters, which may keep their mailboxes alive.
+    pub(crate) fn clear(&self) {
+        let letters = self.state.lock().ok().map(|mut state| std::mem::take(&mut state.boxes));
+        drop(letters);
     }
 
     fn put(&self, target: Target, letter: Letter, bounded: bool) -> Result<(), Refused> {
@@ -138,5 +149,6 @@ takes!(
     Submit => Letter::Submit,
     PeerEvent => Letter::PeerEvent,
     OwnerEvent => Letter::OwnerEvent,
+    SweepEvent => Letter::Sweep,
     SessionEvent => Letter::Session
 );

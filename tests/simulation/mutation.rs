@@ -183,9 +183,15 @@ pub(crate) enum Mutation {
     NeverReconciles,
     /// The reconciler forgets what an operator has wished for a queue.
     ForgetsWish,
+    /// The sweep is not told that a node has changed, so it wakes no queue for that.
+    LosesWakeUp,
+    /// The sweep sets no timer for the deadlines of dormant queues.
+    MissesDeadline,
+    /// Dormant replicas never find out that they are behind.
+    NeverCompares,
 }
 
-pub(crate) const ALL: [Mutation; 81] = [
+pub(crate) const ALL: [Mutation; 84] = [
     Mutation::NeverSyncs,
     Mutation::ForgetsVote,
     Mutation::ForgetsTail,
@@ -267,6 +273,9 @@ pub(crate) const ALL: [Mutation; 81] = [
     Mutation::JoinsEarly,
     Mutation::NeverReconciles,
     Mutation::ForgetsWish,
+    Mutation::LosesWakeUp,
+    Mutation::MissesDeadline,
+    Mutation::NeverCompares,
 ];
 
 impl Mutation {

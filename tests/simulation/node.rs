@@ -16,27 +16,28 @@ use warren_cluster::transport::{Peer, PeerState, Transport};
 use warren_cluster::version::{self, Versions};
 use warren_cluster::{GroupId, NodeId};
 use warren_directory::alarms::{Alarms, Bounds, Watermark};
-use warren_directory::budget::NodeMemory;
 use warren_directory::directory::{Directory, Inbound, SessionEvent};
-use warren_directory::mailbox::{Mailbox as _, MailboxRef};
+use warren_directory::mailbox::Mailbox as _;
 use warren_directory::metadata::MetadataClient;
 use warren_machines::auth::{Algorithm, BackendKind, PasswordHash};
 use warren_machines::client::ChannelId;
 use warren_machines::metadata::{
-    AddUser, Bootstrap, Catalog, Change, GROUP, NodeIncarnation, Outcome, Queue, View, recovery_epoch_of,
+    AddUser, Bootstrap, Catalog, Change, GROUP, NodeIncarnation, Outcome, View, recovery_epoch_of,
 };
 use warren_proto::node::{AdminForward, AdminRows};
 use warren_proto::record::SessionId;
 use warren_replicas::node::{Forwarded, NodeInbox, Reports};
+use warren_replicas::queue::environment::Environment;
 use warren_replicas::queue::replica::QueueReplica;
-use warren_replicas::queue::supervisor::{Environment, SupervisedReplica};
-use warren_replicas::queue::transient::{Pool, TransientQueue};
+use warren_replicas::queue::supervisor::SupervisedReplica;
+use warren_replicas::queue::transient::TransientQueue;
 use warren_replicas::queue::{Kinds, WakeSchedule};
 use warren_replicas::replicas::exchange::ExchangeRoutes;
 use warren_replicas::replicas::metadata::{
     Announcement, Decision, ExchangeStep, MetadataReplica, NO_MAJORITY, PeerEvent, Recovery, Rollout, Setup, Updates,
 };
-use warren_replicas::replicas::owner::{Owner, Start};
+use warren_replicas::replicas::owner::Owner;
+use warren_replicas::replicas::sweep::Sweep;
 use warren_session::internal::State;
 use warren_session::logins::Logins;
 use warren_session::session::counts::LimitUsage;
@@ -53,6 +54,7 @@ use super::random::Random;
 use super::wire::Net;
 
 mod connection;
+mod queues;
 
 /// Milliseconds since 1970 when the simulation begins.
 const EPOCH_MS: u64 = 1_700_000_000_000;
@@ -154,16 +156,6 @@ pub(crate) struct Turned {
     pub(crate) over: bool,
 }
 
-/// Starts queue actors through their mailboxes, because in production they start concurrently on other threads.
-struct Starter(Arc<Boxes>);
-
-impl Start for Starter {
-    fn start(&mut self, queue: Arc<Queue>, register: impl FnOnce(MailboxRef<Inbound>)) {
-        register(Arc::new(self.0.slot(Target::Queue(queue.group))));
-        self.0.begin(queue);
-    }
-}
-
 /// One incarnation of a node.
 pub(crate) struct NodeProcess {
     /// The incarnation's number, unique among all nodes.
@@ -175,8 +167,14 @@ pub(crate) struct NodeProcess {
     pub(crate) inbox: Arc<NodeInbox>,
     pub(crate) liveness: Liveness,
     pub(crate) metadata: MetadataReplica,
-    owner: Owner<Starter>,
+    owner: Owner,
+    pub(crate) sweep: Sweep,
+    /// When the sweep's timer fires, in simulated time.
+    sweep_us: Option<u64>,
+    /// The replicas that have an actor.
     pub(crate) queues: BTreeMap<GroupId, SupervisedReplica>,
+    /// The dormant ones as they would wake, for the checks.
+    pub(crate) dormant: BTreeMap<GroupId, QueueReplica>,
     pub(crate) transients: BTreeMap<GroupId, TransientQueue>,
     /// Each exchange's routing state, by exchange id.
     exchanges: BTreeMap<u64, ExchangeRoutes>,
@@ -192,7 +190,6 @@ pub(crate) struct NodeProcess {
     members: Vec<NodeId>,
     view: View,
     io: Io,
-    options: GroupOptions,
 }
 
 fn bootstrap(process: u64) -> Bootstrap {
@@ -298,13 +295,24 @@ impl NodeProcess {
         let inbox = Arc::new(NodeInbox {
             directory: directory.clone(),
             metadata: Arc::new(slot.clone()),
+            sweep: Arc::new(boxes.slot(Target::Sweep)),
             admin: Arc::new(NoOperators),
             alarms,
             stager: SnapshotStager::new(node.store.clone(), disk.clone(), incarnation),
         });
         directory.register(GROUP, Arc::new(slot.clone()));
-        let owner =
-            Owner::new(own, Starter(boxes.clone()), directory.clone(), view.clone(), io.clone(), Arc::new(slot));
+        let environment = Arc::new(Environment {
+            directory: directory.clone(),
+            metadata: client.clone(),
+            io: io.clone(),
+            options: group,
+            kinds: Kinds(warren_mqtt::MACHINES.into()),
+            dormancy: options.dormancy,
+            reads_head_messages: false,
+            start: Box::new(queues::Starter(boxes.clone())),
+            sweep: Arc::new(boxes.slot(Target::Sweep)),
+            awake: Default::default(),
+        });
         let mut process = Self {
             number,
             incarnation,
@@ -318,7 +326,10 @@ impl NodeProcess {
                 own_pause_ms: 500,
             }),
             metadata,
-            owner,
+            sweep: Sweep::new(environment.clone(), options.sweep_pace),
+            sweep_us: None,
+            owner: Owner::new(environment, Arc::new(slot)),
+            dormant: BTreeMap::new(),
             queues: BTreeMap::new(),
             transients: BTreeMap::new(),
             exchanges: BTreeMap::new(),
@@ -332,7 +343,6 @@ impl NodeProcess {
             members: members.to_vec(),
             view,
             io,
-            options: group,
         };
         let rollout = process.metadata.begin();
         process.carry_out(rollout, wall_ms)?;
@@ -395,42 +405,6 @@ impl NodeProcess {
             Some(rollout) => self.carry_out(rollout, wall_ms),
             None => Ok(()),
         }
-    }
-
-    /// Starts a queue's replica, or a transient queue.
-    fn begin(&mut self, queue: Arc<Queue>, wall_ms: u64) -> Result<(), Error> {
-        let (group, kinds) = (queue.group, Kinds(warren_mqtt::MACHINES.into()));
-        if queue.is_transient() {
-            // The workload is too small for paging, so no file is created.
-            let pool = Arc::new(Pool::new(std::env::temp_dir(), NodeMemory::new(Pool::BUDGET_MAX)));
-            let (directory, metadata) = (self.directory.clone(), self.client.clone());
-            let kind = kinds.of(&queue).expect("the node has all machines");
-            let mut transient = TransientQueue::new(queue, kind, directory, metadata, pool, wall_ms);
-            transient.begin(wall_ms);
-            self.transients.insert(group, transient);
-            return Ok(());
-        }
-        let environment = Environment {
-            directory: self.directory.clone(),
-            metadata: self.client.clone(),
-            mailbox: Arc::new(self.boxes.slot(Target::Queue(group))),
-            io: self.io.clone(),
-            options: self.options.clone(),
-            kinds,
-        };
-        let replica = SupervisedReplica::new(queue, environment);
-        self.queues.entry(group).or_insert(replica).begin(wall_ms)
-    }
-
-    /// The queues' replicas that run.
-    pub(crate) fn replicas(&self) -> impl Iterator<Item = (GroupId, &QueueReplica)> {
-        let all = self.queues.iter();
-        all.filter_map(|(group, supervised)| Some((*group, supervised.replica()?)))
-    }
-
-    /// The replica of that group, if it runs.
-    pub(crate) fn replica(&self, group: GroupId) -> Option<&QueueReplica> {
-        self.queues.get(&group)?.replica()
     }
 
     /// Whether a client's session is open in this incarnation of the node.
@@ -546,16 +520,21 @@ impl NodeProcess {
                         Some(Mutation::TrustsOwnVerdict),
                         &mut PeerEvent::Peer { node, state: PeerState::Dead { incarnation } },
                     ) => {
-                        let mailboxes = self.directory.mailboxes().into_iter();
-                        mailboxes
-                            .for_each(|mailbox| mailbox.force_send(Inbound::IncarnationEnded { node, incarnation }));
+                        self.directory.running().tell(|| Inbound::IncarnationEnded { node, incarnation });
                     }
                     _ => {}
                 }
                 self.metadata.on_peer_event(event);
             }
             (Target::Metadata, Letter::OwnerEvent(notice)) => self.owner.notice(notice),
-            (Target::Queue(_), Letter::Begin(queue)) => return self.begin(queue, wall_ms),
+            (Target::Sweep, Letter::Sweep(event)) => return Ok(self.tell_sweep(event, wall_ms)),
+            (Target::Queue(_), Letter::Begin(queue)) => return Ok(self.begin_transient(queue, wall_ms)),
+            (Target::Queue(group), Letter::Wake(replica)) => {
+                self.dormant.remove(&group);
+                self.alarms.remove(&group);
+                assert!(self.queues.insert(group, *replica).is_none(), "a replica has one actor");
+                return self.queues.get_mut(&group).map_or(Ok(()), |replica| replica.begin(wall_ms));
+            }
             (Target::Queue(group), Letter::Inbound(message)) => {
                 let ends = matches!(message, Inbound::Stop { .. } | Inbound::Retire(_));
                 if let Some(replica) = self.queues.get_mut(&group) {
@@ -625,6 +604,10 @@ impl NodeProcess {
         let is_due = alarm.schedule.needs_entry(wall_ms);
         if let Some(replica) = self.queues.get_mut(&group) {
             replica.wake(is_due, wall_ms)?;
+            if replica.fall_dormant(wall_ms)? {
+                self.queues.remove(&group);
+                self.peek(wall_ms);
+            }
         } else if let Some(queue) = self.transients.get_mut(&group) {
             queue.wake(is_due, wall_ms);
         }

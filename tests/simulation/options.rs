@@ -3,6 +3,8 @@
 use warren_cluster::NodeId;
 use warren_machines::base::Bounds;
 use warren_machines::metadata::reconciler::Rules;
+use warren_replicas::queue::environment::Dormancy;
+use warren_replicas::replicas::sweep::Pace;
 
 use super::features::QueuePlan;
 use super::mutation::Mutation;
@@ -130,6 +132,8 @@ pub(crate) struct Options {
     pub(crate) snapshot_log_bytes: u64,
     /// How long a queue keeps the log of messages that are gone.
     pub(crate) reclaim_after_ms: u64,
+    pub(crate) dormancy: Dormancy,
+    pub(crate) sweep_pace: Pace,
     pub(crate) cache_bytes: usize,
     /// State machines panic on entries that contain these bytes.
     pub(crate) panics_on: Option<bytes::Bytes>,
@@ -218,6 +222,7 @@ impl Options {
                 queue.letters = Some(Letters::draw(apart, queue.quorum));
             }
         }
+        let sleeping = &mut Random::new(seed, 40_000);
         let keeping = &mut Random::new(seed, 36_000);
         let mut options = Self {
             reconciler: Rules {
@@ -250,6 +255,22 @@ impl Options {
             cache_bytes: *random.pick(&[0, 500, 4_000, 1 << 20]),
             panics_on: None,
             reclaim_after_ms: *Random::new(seed, 19).pick(&[300, 2_000, 5_000]),
+            dormancy: Dormancy {
+                awake_max: *sleeping.pick(&[0, 0, 0, 1, 128]),
+                patience_ms: *sleeping.pick(&[2_000, 30_000]),
+                idle_ms: *sleeping.pick(&[5, 50, 300, 1_000]),
+            },
+            sweep_pace: match sleeping.below(2) {
+                0 => Pace::default(),
+                _ => Pace {
+                    step_ms: *sleeping.pick(&[10, 100]),
+                    visits: 2,
+                    openings: 1,
+                    digests: 1,
+                    wake_ups: 1,
+                    busy_max: 1,
+                },
+            },
             latency_us: *random.pick(&[(50, 200), (50, 2_000), (500, 20_000)]),
             overtakes: mutation.is_none() && Random::new(seed, 41).below(2) == 0,
             disk_us: *random.pick(&[(50, 300), (50, 300), (100, 10_000)]),

@@ -114,6 +114,9 @@ impl World {
                 unrest += &format!("the metadata are kept by {:?} and {:?}; ", core.members(), core.learners());
             }
             unrest += &self.transient_unrest(*id, process);
+            if !process.sweep.is_done() {
+                unrest += &format!("the sweep of node {id} goes on; ");
+            }
             for group in process.left_over() {
                 unrest += &format!("node {id} keeps group {group}, whose queue is no more; ");
             }
@@ -131,6 +134,8 @@ impl World {
                 let status = replica.core().status();
                 let leads = self.leader_of(group);
                 let top = self.commit_of(group);
+                // A queue that nobody uses needs no leader.
+                let leads = if leads == 0 && self.is_dormant(group) { 1 } else { leads };
                 if leads != 1 {
                     let core = replica.core();
                     unrest += &format!(
@@ -260,6 +265,11 @@ impl World {
     pub(super) fn leader_of(&self, group: u64) -> usize {
         use warren_cluster::group::Role;
         self.replicas(group).filter(|replica| replica.core().role() == Role::Leader).count()
+    }
+
+    /// Whether no replica of the group has an actor.
+    pub(super) fn is_dormant(&self, group: u64) -> bool {
+        self.nodes.values().flat_map(|node| &node.process).all(|process| !process.queues.contains_key(&group))
     }
 
     pub(super) fn commit_of(&self, group: u64) -> u64 {

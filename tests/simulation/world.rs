@@ -593,6 +593,10 @@ impl World {
                     None => Ok(()),
                 }
             }
+            Target::Sweep => {
+                process.step_sweep(wall_ms, now_us);
+                Ok(())
+            }
             Target::Session(_) => Ok(()),
         };
         self.look(id, target);
@@ -646,6 +650,7 @@ impl World {
                     self.checker.queue(id, replica);
                 }
             }
+            Target::Sweep => process.dormant.values().for_each(|replica| self.checker.queue(id, replica)),
             Target::Session(_) => {}
         }
         if role == Role::Leader {
@@ -726,15 +731,9 @@ impl World {
         let snapshots = process.net.take_snapshots();
         let filled = process.boxes.take_filled();
         let waiting = process.waiting_sessions();
-        let needs: Vec<_> = process
-            .queues
-            .iter_mut()
-            .filter(|(group, _)| !process.ticking.contains(group))
-            .filter_map(|(group, replica)| {
-                let look = replica.next_wake(wall_ms).and_then(|(_, look)| look);
-                (replica.needs_ticks() || look.is_some()).then_some(*group)
-            })
-            .collect();
+        let unticked = process.queues.iter().filter(|(group, _)| !process.ticking.contains(group));
+        let needs = Vec::from_iter(unticked.filter(|(_, replica)| replica.needs_ticks()).map(|(group, _)| *group));
+        let sweep_us = process.arm_sweep(wall_ms, now_us);
         let writes = process.disk.begin();
         let wall_ms = node.wall_ms(now_us);
         let process = self.nodes.get_mut(&id).and_then(|node| node.process.as_mut());
@@ -742,6 +741,7 @@ impl World {
         for (at_us, group) in rings {
             self.at(at_us, Event::Ring(id, number, group));
         }
+        sweep_us.into_iter().for_each(|at_us| self.at(at_us, Event::Tick(id, number, Target::Sweep)));
         for (to, envelope) in out {
             self.send(id, to, envelope);
         }

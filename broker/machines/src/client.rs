@@ -45,6 +45,9 @@ pub const BATCH_BYTES_MAX: usize = 64 << 10;
 const BATCH_COMMANDS_MAX: u32 = 256;
 /// If nothing arrives from the queue for this long, all unapplied batches are sent again.
 const SILENCE_MS: u64 = 1_000;
+/// That time doubles with each repeat that has had no effect, at most this often. A queue that is merely slow would
+/// otherwise get more work the slower it is.
+const DOUBLINGS_MAX: u8 = 3;
 /// While deliveries keep arriving, the queue's confirms and replies may be delayed behind them. The session then waits
 /// up to this much longer before it asks for deliveries again.
 const ARRIVING_MS: u64 = 5_000;
@@ -267,6 +270,8 @@ pub struct QueueClient {
     delivered_ms: u64,
     rewound_ms: u64,
     resynced_ms: u64,
+    /// How often batches or resync requests were repeated since the queue has last answered or got a new leader.
+    repeats: u8,
     forgotten_since_ms: Option<u64>,
 }
 
@@ -462,6 +467,12 @@ impl QueueClient {
         self.unapplied.push_back(SealedBatch { first, last, sealed_ms: now_ms, sends: 0, bytes });
     }
 
+    /// Whether a sealed batch waits to be sent.
+    #[inline]
+    pub fn has_unsent(&self) -> bool {
+        self.sent < self.unapplied.len()
+    }
+
     /// Returns the next batch to send to the leader, if the limits for unanswered batches allow it. The batch then
     /// counts as sent. Small batches that are sent again are concatenated: one by one, they could overflow the same
     /// mailbox each time.
@@ -510,6 +521,7 @@ impl QueueClient {
     /// Must be called when the queue has a new leader, or messages between the two nodes may have been lost. Sends
     /// everything unapplied again, and requests missed deliveries.
     pub fn rewind(&mut self, now_ms: u64) {
+        self.repeats = 0;
         self.give_up_reads(true, now_ms);
         self.send_again(now_ms);
         self.needs_resync = self.has_use_for_resync();
@@ -553,13 +565,19 @@ impl QueueClient {
         self.time_out_allowances(now_ms, timeout_ms, out);
         self.drop_applied();
         let since_ms = self.progress_ms.max(self.rewound_ms);
-        if self.unapplied.front().is_some_and(|batch| now_ms >= since_ms.max(batch.sealed_ms) + SILENCE_MS) {
+        if self.unapplied.front().is_some_and(|batch| now_ms >= since_ms.max(batch.sealed_ms) + self.silence_ms()) {
+            let repeats = self.repeats.saturating_add(u8::from(self.sent > 0));
             // While deliveries arrive, the missed ones need not be requested. But a batch may be lost all the same.
             match self.is_silent(since_ms, now_ms) {
                 true => self.rewind(now_ms),
                 false => self.send_again(now_ms),
             }
+            self.repeats = repeats;
         }
+    }
+
+    fn silence_ms(&self) -> u64 {
+        SILENCE_MS << self.repeats.min(DOUBLINGS_MAX)
     }
 
     /// Frees the memory of all unapplied publishes, and reports the unconfirmed ones as refused. The queue can still
@@ -586,7 +604,7 @@ impl QueueClient {
     /// Whether the queue should have answered by now. New deliveries extend the time, because an answer can be queued
     /// behind them.
     fn is_silent(&self, since_ms: u64, now_ms: u64) -> bool {
-        now_ms >= since_ms.max(self.delivered_ms.min(since_ms + ARRIVING_MS)) + SILENCE_MS
+        now_ms >= since_ms.max(self.delivered_ms.min(since_ms + ARRIVING_MS)) + self.silence_ms()
     }
 
     /// Ends all pending publishes and requests. Must be called when the queue was deleted, or has crashed before the

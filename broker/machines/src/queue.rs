@@ -460,6 +460,12 @@ impl Rules for QueueMachine {
         Box::new(self.stored_messages().map(|(_, log_ref)| log_ref))
     }
 
+    fn entries(&self) -> Box<dyn Iterator<Item = (u64, u32)> + '_> {
+        let unacked = self.stored_unacked().map(|(_, unacked)| unacked.log_ref);
+        let others = unacked.chain(self.delayed.iter().map(|(_, delayed)| delayed.message.log_ref));
+        Box::new(self.ready.entries().chain(others.map(|log_ref| (log_ref.index, 1))))
+    }
+
     fn list(&self, from: u64, count: usize) -> Vec<Listed> {
         let ready = self.ready.messages_from(from).map(|(number, message)| {
             let Message { log_ref, acquired, .. } = message;

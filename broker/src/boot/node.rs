@@ -27,6 +27,7 @@ use warren_machines::metadata::{AddUser, Bootstrap, NodeIncarnation, View};
 use warren_model::name::node_id;
 use warren_proto::node::{ClockQuery, node_message::Kind};
 use warren_replicas::node::{NodeInbox, Reports, broadcasts};
+use warren_replicas::queue::environment::Dormancy;
 use warren_replicas::queue::transient::Pool;
 use warren_replicas::replicas::actor::{Environment, ReplicasActor};
 use warren_replicas::replicas::metadata::{Announcement, PeerEvent};
@@ -167,8 +168,9 @@ impl Node {
         let events = Arc::new(Reports::new(directory.clone()));
         // Twice the workers, so that the disk has work while half of the threads wait for a processor.
         let reader = Arc::new(Reader::start(data.store.clone(), 2 * workers, events.clone())?);
-        let threads: Vec<Arbiter> = (0..workers).map(|_| Arbiter::new()).collect();
-        let handles: Vec<ArbiterHandle> = threads.iter().map(Arbiter::handle).collect();
+        let threads: Vec<Arbiter> = (0..=workers).map(|_| Arbiter::new()).collect();
+        let mut handles: Vec<ArbiterHandle> = threads.iter().map(Arbiter::handle).collect();
+        let sweep_arbiter = handles.remove(workers);
         let bounds = Bounds {
             memory: config.limits.memory_high_watermark,
             disk_free: config.limits.disk_free_limit,
@@ -178,7 +180,7 @@ impl Node {
         let (cut_off_tx, is_cut_off) = watch::channel(false);
         let (ready_tx, ready) = watch::channel(false);
         let (drains_tx, drains) = watch::channel(false);
-        let (replicas, metadata) = ReplicasActor::start_here(Environment {
+        let (replicas, metadata, sweep) = ReplicasActor::start_here(Environment {
             view: view.clone(),
             directory: directory.clone(),
             io: Io {
@@ -213,6 +215,8 @@ impl Node {
             alarms: alarms.clone(),
             skipped_entries: config.cluster.skip_metadata_entries.clone(),
             queue_options: queue_options(config),
+            dormancy: Dormancy { awake_max: config.limits.idle_replicas_max, ..Dormancy::default() },
+            sweep_arbiter,
             transient_pool: transient_pool(config),
             kinds: crate::protocols::kinds(),
             ready: ready_tx,
@@ -247,6 +251,7 @@ impl Node {
         let inbox = NodeInbox {
             directory: directory.clone(),
             metadata: Arc::new(replicas.recipient::<PeerEvent>()),
+            sweep,
             admin: Arc::new(admin.clone()),
             alarms: alarms.clone(),
             stager: SnapshotStager::new(data.store, writer.clone(), data.incarnation),

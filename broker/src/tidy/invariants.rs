@@ -62,7 +62,7 @@ const RULES: &[Rule] = &[
         invariant: "Only `replicas` starts and ends",
         roots: BROKER,
         names: "Inbound::Stop Inbound::Retire",
-        only_in: &["replicas", "queue/actor", "queue/replica", "queue/supervisor", "queue/transient"],
+        only_in: &["replicas", "queue/actor", "queue/handle", "queue/replica", "queue/supervisor", "queue/transient"],
     },
     Rule {
         invariant: "State machines read no clock",

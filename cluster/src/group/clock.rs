@@ -8,11 +8,13 @@
 const SLEW_DIVISOR: u64 = 100;
 
 /// The time of a group on the node that leads it.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, prost::Message)]
 pub(super) struct Clock {
     /// The node's clock at the last reading, in milliseconds.
+    #[prost(uint64, tag = 1)]
     at_ms: u64,
     /// How far the group's time was ahead of the node's clock at `at_ms`, in units of 1/[`SLEW_DIVISOR`] ms.
+    #[prost(uint64, tag = 2)]
     ahead: u64,
 }
 

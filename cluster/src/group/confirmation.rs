@@ -15,7 +15,7 @@ use crate::machine::Machine;
 #[derive(Default)]
 pub(super) struct Confirmations {
     /// The latest round. The count goes on across terms, so an answer never counts for a later term.
-    round: u64,
+    pub(super) round: u64,
     /// The latest round that each peer has answered.
     answered: BTreeMap<NodeId, u64>,
     unsent: Vec<Message>,

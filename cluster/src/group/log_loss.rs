@@ -447,16 +447,10 @@ impl<M: Machine> GroupCore<M> {
         if known.is_none() {
             let readmission = Readmission { incarnation: report.incarnation, term, index: 0 };
             self.log_loss.readmissions.insert(report.from, readmission);
-            let matched = self.raw.raft.prs().get(report.from).map_or(0, |progress| progress.matched);
             if !self.reset_progress(report) {
                 return;
             }
-            // A new replica sends the same report, but has never acknowledged more than it has.
-            if matched > report.last_index {
-                tracing::warn!(group = self.group, peer = report.from, "a replica lost its log, and is being restored");
-            } else {
-                tracing::info!(group = self.group, peer = report.from, "a replica catches up before it votes");
-            }
+            tracing::debug!(group = self.group, peer = report.from, "a replica catches up before it votes");
         }
         // If an earlier readmission entry exists, the peer has skipped it by installing a snapshot. Append another.
         let members =
@@ -497,7 +491,7 @@ impl<M: Machine> GroupCore<M> {
         // recovery. It then does not vote until a later entry readmits it.
         let knows_members = !self.members.is_empty() || !self.learners.is_empty();
         if (node, incarnation) == (self.node, self.options.incarnation) && self.may_have_lost_log() && knows_members {
-            tracing::info!(group = self.group, "the replica has caught up and votes again");
+            tracing::debug!(group = self.group, "the replica has caught up and votes again");
             self.clear_log_loss();
         }
     }

@@ -234,7 +234,7 @@ impl<M: Machine> GroupCore<M> {
         change.set_change_type(kind);
         self.active_ticks = ACTIVE_TICKS;
         match self.raw.propose_conf_change(Vec::new(), change) {
-            Ok(()) => tracing::info!(group = self.group, member = node, ?kind, "changing the group's membership"),
+            Ok(()) => tracing::debug!(group = self.group, member = node, ?kind, "changing the group's membership"),
             // The change is proposed again after the next event.
             Err(error) => tracing::debug!(group = self.group, %error, "a membership change was not proposed"),
         }

@@ -90,9 +90,23 @@ impl<M: Machine> GroupCore<M> {
         let repair = Repair::at_open(&state, restored.is_none());
         let applied = restored.map_or(0, |_| state.snapshot_index);
         let (snapshot_bytes, stamp) = restored.unwrap_or_default();
-        let (members, learners, freed) = (state.voters.clone(), state.learners.clone(), state.freed.clone());
-        let last_index = LogView::find_last_index(&*store, group, &state)?;
-        let raw = raw_node(node, group, LogView::new(store, group, state, last_index, &options), &options)?;
+        let (last_index, freed) = (LogView::find_last_index(&*store, group, &state)?, state.freed.clone());
+        let view = LogView::new(store, group, state, last_index, &options);
+        let core = Self::new(node, group, view, applied, machine, options)?;
+        Ok(Self { last_time_ms: stamp.time_ms, version: stamp.version, snapshot_bytes, freed, repair, ..core })
+    }
+
+    /// A follower without a leader, whose machine has applied the entries up to `applied`.
+    pub(super) fn new(
+        node: NodeId,
+        group: GroupId,
+        view: LogView,
+        applied: u64,
+        machine: M,
+        options: Options,
+    ) -> Result<Self, Error> {
+        let (members, learners) = (view.state.voters.clone(), view.state.learners.clone());
+        let raw = raw_node(node, group, view, applied, &options)?;
         let mut core = Self {
             group,
             node,
@@ -106,9 +120,9 @@ impl<M: Machine> GroupCore<M> {
             raw,
             machine,
             applied,
-            last_time_ms: stamp.time_ms,
+            last_time_ms: 0,
             clock: None,
-            version: stamp.version,
+            version: 0,
             role: Role::Follower,
             reported_role: None,
             messages_after_write: VecDeque::new(),
@@ -117,10 +131,11 @@ impl<M: Machine> GroupCore<M> {
             reclaim: None,
             uncommitted_bytes: 0,
             has_unstored_commit: false,
-            snapshot_bytes,
+            snapshot_bytes: 0,
             unreachable: Vec::new(),
             snapshots_in_flight: BTreeMap::new(),
             held_by_all: 0,
+            level_index: 0,
             active_ticks: ACTIVE_TICKS,
             heartbeats: Heartbeats::default(),
             confirmations: Default::default(),
@@ -132,12 +147,12 @@ impl<M: Machine> GroupCore<M> {
             effects: Vec::new(),
             applying: None,
             failed: None,
-            freed,
+            freed: Vec::new(),
             may_remove_freed: false,
             log_loss: log_loss::LogLoss::default(),
             members_replaced: false,
             damage: None,
-            repair,
+            repair: None,
             peers: Peers::default(),
         };
         core.forget_answers();
@@ -151,7 +166,7 @@ impl<M: Machine> GroupCore<M> {
         let view = self.raw.store();
         assert_eq!(self.applied, view.state.snapshot_index, "raft-rs starts from the stored snapshot");
         let view = LogView::new(view.store().clone(), self.group, view.state.clone(), last_index, &self.options);
-        self.raw = raw_node(self.node, self.group, view, &self.options)?;
+        self.raw = raw_node(self.node, self.group, view, self.applied, &self.options)?;
         self.messages_after_write.clear();
         self.writes_in_flight.clear();
         (self.reported_role, self.leader_expiry_ticks, self.reclaim) = (None, None, None);
@@ -161,12 +176,18 @@ impl<M: Machine> GroupCore<M> {
     }
 }
 
-fn raw_node(node: NodeId, group: GroupId, view: LogView, options: &Options) -> Result<RawNode<LogView>, Error> {
+fn raw_node(
+    node: NodeId,
+    group: GroupId,
+    view: LogView,
+    applied: u64,
+    options: &Options,
+) -> Result<RawNode<LogView>, Error> {
     let config = raft::Config {
         id: node,
         election_tick: ELECTION_TICKS,
         heartbeat_tick: 1,
-        applied: view.state.snapshot_index,
+        applied: applied.max(view.state.snapshot_index),
         max_size_per_msg: options.append_bytes_max,
         max_inflight_msgs: options.appends_in_flight_max,
         check_quorum: true,

@@ -153,6 +153,10 @@ impl ReadAhead {
     }
 
     /// Empties the cache. The wanted and running reads go on.
+    pub(super) fn is_reading(&self) -> bool {
+        self.running.is_some() || !self.wanted.is_empty()
+    }
+
     pub(super) fn release_memory(&mut self) {
         (self.parts, self.bytes, self.failed) = Default::default();
     }

@@ -1,13 +1,12 @@
 //! Turns each `Ready` of raft-rs into effects: messages, writes, and the effects of applying committed entries.
 
 use bytes::Bytes;
-use raft::StateRole;
 use raft::eraftpb::{Entry, EntryType, Message, MessageType};
+use raft::{Progress, StateRole};
 
 use super::codec::{self, EntryId};
 use super::storage::Retention;
-use super::{Content, ENTRY_OVERHEAD, Effect, Error, GroupCore, check_version, log_loss};
-use super::{repair, terms};
+use super::{Content, ENTRY_OVERHEAD, Effect, Error, GroupCore, check_version, log_loss, repair, terms};
 use crate::log::Write;
 use crate::machine::{Machine, Meta};
 
@@ -57,14 +56,12 @@ impl<M: Machine> GroupCore<M> {
 
     /// Without a majority, no leader would tell a restarted replica what is committed, and operators would see none of it.
     fn store_commit_without_majority(&mut self, out: &mut Vec<Effect<M::Effect>>) {
-        if self.has_unstored_commit
-            && !self.unreachable.is_empty()
-            && !self.reaches_majority()
-            && !self.may_have_lost_log()
-        {
-            self.has_unstored_commit = false;
-            let writes = vec![Write::State { group: self.group, state: self.raw.store().state.clone() }];
-            out.push(Effect::Write { writes, sync: true, number: None });
+        if !self.unreachable.is_empty() && !self.reaches_majority() && !self.may_have_lost_log() {
+            out.extend(self.store_commit().map(|write| Effect::Write {
+                writes: vec![write],
+                sync: true,
+                number: None,
+            }));
         }
     }
 
@@ -205,6 +202,11 @@ impl<M: Machine> GroupCore<M> {
             }
             let held = self.raw.raft.prs().iter().filter_map(|(peer, progress)| self.held_by(*peer, progress));
             message.reject_hint = held.min().unwrap_or(0);
+        }
+        if message.get_msg_type() == MessageType::MsgHeartbeat {
+            let level =
+                |(peer, progress): (&u64, &Progress)| if self.is_readmitting(*peer) { 0 } else { progress.matched };
+            message.reject_hint = self.raw.raft.prs().iter().map(level).min().unwrap_or(0);
         }
         let snapshot = message.get_msg_type() == MessageType::MsgSnapshot;
         let view = self.raw.mut_store();

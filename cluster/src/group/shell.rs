@@ -9,7 +9,9 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use warren_proto::transport::{BodyPosition, BodyReference};
 
-use super::{Effect, Error, Event, GroupCore, Options, ProposeError, Reconfiguration, Role, Status, TargetMembers};
+use super::{
+    DormantGroup, Effect, Error, Event, GroupCore, Options, ProposeError, Reconfiguration, Role, Status, TargetMembers,
+};
 use crate::log::bodies::Reference;
 use crate::log::reader::SubmitRead;
 use crate::log::writer::{Done, Persisted, Request, Submit};
@@ -44,6 +46,13 @@ pub struct Io {
     pub transport: Arc<dyn Transport>,
     /// Forwards completed writes and snapshot transfers to the group's mailbox.
     pub events: Arc<dyn Events>,
+}
+
+impl Io {
+    /// Adds what all groups of the node have in common.
+    pub(super) fn complete(&self, options: Options) -> Options {
+        Options { incarnation: self.incarnation, versions: self.versions.clone(), ..options }
+    }
 }
 
 /// Forwards events from other threads to a group's mailbox.
@@ -119,10 +128,35 @@ impl<M: Machine> GroupShell<M> {
     /// Opens the replica: as stored, or new with `members` as its voters.
     pub fn open(io: Io, group: GroupId, members: &[NodeId], machine: M, options: Options) -> Result<Self, Error> {
         let mut effects = Vec::new();
-        let options = Options { incarnation: io.incarnation, versions: io.versions.clone(), ..options };
-        let core = GroupCore::open(io.node, group, members, io.store.clone(), machine, options, &mut effects)?;
+        let core =
+            GroupCore::open(io.node, group, members, io.store.clone(), machine, io.complete(options), &mut effects)?;
+        Ok(Self::new(io, group, core, effects))
+    }
+
+    /// Wakes a dormant replica, without waiting for the disk. It knows which members are unreachable.
+    pub fn resume(io: Io, group: GroupId, dormant: &DormantGroup, machine: M, options: Options) -> Result<Self, Error> {
+        let mut effects = Vec::new();
+        let core = GroupCore::resume(&io, group, dormant, machine, io.complete(options), &mut effects)?;
+        Ok(Self::new(io, group, core, effects))
+    }
+
+    fn new(io: Io, group: GroupId, core: GroupCore<M>, effects: Vec<Effect<M::Effect>>) -> Self {
         let listener = Arc::new(Listener(io.events.clone()));
-        Ok(Self { group, core, io, listener, effects, timed: None, commit_latency: Duration::ZERO })
+        Self { group, core, io, listener, effects, timed: None, commit_latency: Duration::ZERO }
+    }
+
+    /// Writes the commit index, so that the replica is settled after a restart too. If a power cut undoes that, the replica
+    /// learns the index from a leader.
+    pub fn store_commit(&mut self) {
+        if let Some(write) = self.core.store_commit() {
+            // Fails only if the writer has stopped. It has then reported why, and the node is shutting down.
+            let _ = self.io.writer.submit(Request { writes: vec![write], sync: false, done: None });
+        }
+    }
+
+    /// Ends the shell.
+    pub fn into_core(self) -> GroupCore<M> {
+        self.core
     }
 
     /// Read access to the replica's Raft state and machine.
@@ -272,7 +306,7 @@ impl<M: Machine> GroupShell<M> {
                     let bodies = Box::new(move |wanted: &[_]| bodies(&*store, group, generation, wanted));
                     let done = Box::new(move |result: Result<(), transport::SnapshotError>| {
                         if let Err(error) = &result {
-                            tracing::info!(group, to, %error, "snapshot not sent");
+                            tracing::debug!(group, to, %error, "snapshot not sent");
                         }
                         if let Err(transport::SnapshotError::Source(source)) = &result
                             && let Some(error) = source.downcast_ref::<log::Error>()

@@ -84,7 +84,7 @@ impl SnapshotStager {
                 break generation;
             }
         };
-        tracing::info!(group, from, "receiving a snapshot");
+        tracing::debug!(group, from, "receiving a snapshot");
         Ok(Box::new(Staging {
             group,
             generation,

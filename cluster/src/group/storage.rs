@@ -90,7 +90,7 @@ pub(super) struct LogView {
     /// The last few entries that were read back, newest at the end.
     reads: VecDeque<LogEntry>,
     /// The total number of single entries read from the store.
-    reads_total: u64,
+    pub(super) reads_total: u64,
     /// The ranges of entries that raft-rs has just read from the store. Their payloads will be needed next.
     recent_reads: RefCell<VecDeque<Vec<LogEntry>>>,
     read_ahead: RefCell<ReadAhead>,
@@ -409,6 +409,11 @@ impl LogView {
     pub(super) fn next_read(&mut self) -> Option<Read> {
         let read_ahead = &mut *self.read_ahead.borrow_mut();
         read_ahead.start(self.group, self.state.generation, self.cache_first(), || self.cache_limit())
+    }
+
+    /// Whether a read is wanted or running.
+    pub(super) fn is_reading(&self) -> bool {
+        self.read_ahead.borrow().is_reading()
     }
 
     pub(super) fn finish_read(&mut self) {

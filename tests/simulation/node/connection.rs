@@ -74,11 +74,7 @@ impl Session {
                     let vhost = self.core.describe().vhost;
                     directory.ask_reply(self.core.session().id(), channel, &vhost, &token);
                 }
-                Effect::EndSession(groups) => {
-                    for group in groups {
-                        directory.end_session_in(group, self.core.session().id());
-                    }
-                }
+                Effect::EndSession(groups) => directory.end_session(groups, self.core.session().id()),
                 Effect::EndExclusive => {
                     let session = self.core.session().id();
                     self.outcomes.push((None, client.ask(Change::SessionEnded { session })));

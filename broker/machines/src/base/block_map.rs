@@ -58,6 +58,15 @@ impl<T: Copy + Default> BlockMap<T> {
         self.len == 0
     }
 
+    /// The numbers that have records, in ascending ranges that may touch.
+    pub(crate) fn ranges(&self) -> impl Iterator<Item = std::ops::Range<u64>> {
+        self.blocks.iter().flat_map(|(key, block)| {
+            let (starts, ends) = (block.present & !(block.present << 1), block.present & !(block.present >> 1));
+            let number = move |slot| key * BLOCK_LEN + u64::from(slot);
+            ones(starts).zip(ones(ends)).map(move |(first, last)| number(first)..number(last).saturating_add(1))
+        })
+    }
+
     /// Adds a record, or replaces the one with the same number.
     pub(crate) fn insert(&mut self, number: u64, value: T) {
         let (key, slot) = split(number);

@@ -25,10 +25,10 @@ struct EntryCount {
 }
 
 impl LiveEntries {
-    /// Counts messages, given the log index of each. `None` if an index is 0.
-    pub(crate) fn count(indexes: impl Iterator<Item = u64>) -> Option<Self> {
+    /// Counts messages, given log indexes and a number of messages for each. `None` if an index is 0.
+    pub(crate) fn count(parts: impl Iterator<Item = (u64, u32)>) -> Option<Self> {
         let mut entries = Self::default();
-        for index in indexes {
+        for (index, messages) in parts {
             if index == 0 {
                 return None;
             }
@@ -36,7 +36,7 @@ impl LiveEntries {
                 entries.close();
                 entries.open(index);
             }
-            entries.add();
+            entries.open.messages = entries.open.messages.saturating_add(messages);
         }
         entries.close();
         Some(entries)
@@ -139,9 +139,9 @@ impl LiveEntries {
         self.counts.get(index).is_some()
     }
 
-    /// The indexes of all entries that hold messages, ascending.
-    pub(crate) fn live(&self) -> impl Iterator<Item = u64> {
-        self.counts.iter().map(|(index, _)| index)
+    /// The indexes of all entries that hold messages, in ascending ranges.
+    pub(crate) fn live(&self) -> impl Iterator<Item = std::ops::Range<u64>> {
+        self.counts.ranges()
     }
 
     /// Approximate memory use in bytes.

@@ -37,7 +37,7 @@ pub enum Holder<'a> {
 /// The defaults suit a machine that hands no message over to a consumer, and counts its messages in [`Base::live_entries`].
 /// What changes the machine must be deterministic.
 #[allow(unused_variables, reason = "the defaults ignore what the others need")]
-pub trait Rules: Any + Debug + Send {
+pub trait Rules: Any + Debug + Send + Sync {
     /// An empty machine.
     fn on(base: Base) -> Self
     where
@@ -183,6 +183,11 @@ pub trait Rules: Any + Debug + Send {
         Box::new(std::iter::empty())
     }
 
+    /// The log index of each of those, or of several in a row with their number.
+    fn entries(&self) -> Box<dyn Iterator<Item = (u64, u32)> + '_> {
+        Box::new(self.log_refs().map(|log_ref| (log_ref.index, 1)))
+    }
+
     /// Whether the log entry at `index` holds a message that is still in the queue.
     fn holds(&self, index: u64) -> bool {
         self.base().live_entries.is_live(index)
@@ -190,7 +195,7 @@ pub trait Rules: Any + Debug + Send {
 
     /// The indexes of those entries, ascending.
     fn held(&self) -> Vec<Range<u64>> {
-        joined(self.base().live_entries.live().map(|index| index..index + 1))
+        joined(self.base().live_entries.live())
     }
 
     // For operators.

@@ -30,7 +30,7 @@ use super::consumers::Consumer;
 use super::live_entries::LiveEntries;
 use super::{Base, Config, ENDED_SESSIONS_MAX, MessageMachine, Rules, Session};
 
-const FORMAT: u8 = 7;
+const FORMAT: u8 = 8;
 const CHUNK_LEN_MAX: usize = 1 << 20;
 /// The highest number that a snapshot may contain. Real counters never get near it, and numbers that continue from it
 /// cannot overflow.
@@ -65,6 +65,11 @@ pub struct Writer(postcard::Serializer<ser_flavors::AllocVec>);
 impl Writer {
     pub fn put(&mut self, value: impl Serialize) {
         value.serialize(&mut self.0).expect("it writes to memory");
+    }
+
+    /// Like [`Writer::put`], but copies the bytes at once.
+    pub fn put_bytes(&mut self, bytes: &[u8]) {
+        serde::Serializer::serialize_bytes(&mut self.0, bytes).expect("it writes to memory");
     }
 
     /// Writes `Some` of each item and then `None`, so that neither writer nor reader has to collect the items.
@@ -155,8 +160,8 @@ fn read_state(machine: &mut impl Rules, input: &mut Reader<'_>) -> Result<(), Er
     let (base, contents) = (machine.base(), machine.contents());
     let left = contents.ready + contents.unacked + contents.delayed + base.consumers.len() as u64;
     ensure(!base.ended || left == 0, "deleted queue")?;
-    let log_refs = machine.log_refs().chain(base.dead_letters(0).map(|(_, letter)| letter.log_ref));
-    let live_entries = LiveEntries::count(log_refs.map(|log_ref| log_ref.index)).ok_or(Error::Invalid("entry"))?;
+    let entries = machine.entries().chain(base.dead_letters(0).map(|(_, letter)| (letter.log_ref.index, 1)));
+    let live_entries = LiveEntries::count(entries).ok_or(Error::Invalid("entry"))?;
     let base = machine.base_mut();
     (base.live_entries, base.initial_totals) = (live_entries, base.totals);
     Ok(())

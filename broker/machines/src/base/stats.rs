@@ -79,7 +79,7 @@ pub struct Totals {
 
 /// Counts since this replica started, for operators only. They are not part of snapshots, so they can differ between
 /// replicas.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct LocalTotals {
     /// Deliveries to consumers that do not acknowledge.
     pub delivered_no_ack: u64,

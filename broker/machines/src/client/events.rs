@@ -27,7 +27,7 @@ impl QueueClient {
     pub fn apply(&mut self, events: &Events, now_ms: u64, out: &mut Vec<QueueNotice>) {
         if events.applied > self.applied {
             self.applied = events.applied.min(self.next_seq - 1);
-            self.progress_ms = now_ms;
+            (self.progress_ms, self.repeats) = (now_ms, 0);
             self.forgotten_since_ms = None;
         } else if events.refused.is_empty() && events.replies.is_empty() && events.deliveries.is_empty() {
             self.on_no_progress(events.applied, now_ms, out);

@@ -50,6 +50,7 @@ impl QueueClient {
         if self.is_behind || !((self.needs_resync && may_repeat) || is_silent) {
             return None;
         }
+        self.repeats = self.repeats.saturating_add(u8::from(is_silent && !self.needs_resync));
         self.start_resync(share, now_ms)
     }
 
@@ -108,6 +109,7 @@ impl QueueClient {
             pending.since_ms = now_ms;
         } else if number == pending.number {
             self.pending_resync = None;
+            self.repeats *= u8::from(!self.unapplied.is_empty());
             self.credit_confirmed();
         }
     }

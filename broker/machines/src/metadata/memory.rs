@@ -11,8 +11,9 @@ use super::edit::predeclared;
 use super::view::VhostContents;
 use super::{Catalog, Exchange, Queue};
 
-/// The memory of one queue, including its actor, Raft state and statistics.
-const QUEUE_BYTES: usize = 16 << 10;
+/// The memory of one queue, with its dormant replica and its statistics. One that is awake takes about 14 KiB more, but
+/// only while clients use it.
+const QUEUE_BYTES: usize = 2 << 10;
 /// The memory of one exchange, including its actor.
 const EXCHANGE_BYTES: usize = 3 << 10;
 /// The memory of one binding, including its entries in two indexes and in a matcher.

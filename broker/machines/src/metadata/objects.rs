@@ -270,6 +270,11 @@ impl Queue {
         }
     }
 
+    /// The node that should become the first leader of a new group.
+    pub fn first_leader(&self) -> Option<NodeId> {
+        Some(self.preferred_leader()).filter(|leader| *leader != 0).or_else(|| self.replicas().first().copied())
+    }
+
     /// Whether `count` of the queue's replicas are sure to be a quorum. The replicas are known to be the voters only in the
     /// first placement: added replicas are listed at once, while they may still be learners.
     pub fn is_sure_quorum(&self, count: usize) -> bool {

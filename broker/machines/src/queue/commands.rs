@@ -36,8 +36,7 @@ impl QueueMachine {
         let Some((number, log_ref)) = self.ready.messages().nth(skipped) else {
             return self.base.reply(slot, seq, ReplyKind::GetEmpty(queue::GetEmpty {}), out);
         };
-        let unacked =
-            Unacked { log_ref: *log_ref, delivery: seq, session: slot, consumer: Unacked::GET, ..Unacked::default() };
+        let unacked = Unacked { log_ref, delivery: seq, session: slot, consumer: Unacked::GET, ..Unacked::default() };
         out.push(self.deliver(number, &unacked));
         let ready = self.ready.len() as u64;
         self.base.reply(slot, seq, ReplyKind::GetOk(queue::GetOk { ready }), out);
@@ -79,7 +78,7 @@ impl QueueMachine {
             self.base.exits().remove(Leaving::AllBut { count, kept }, Exit::Purged);
         } else {
             let delayed = self.delayed.iter().map(|(_, delayed)| delayed.message.log_ref);
-            for log_ref in Vec::from_iter(self.ready.messages().map(|(_, log_ref)| *log_ref).chain(delayed)) {
+            for log_ref in Vec::from_iter(self.ready.messages().map(|(_, log_ref)| log_ref).chain(delayed)) {
                 self.base.exits().remove(Leaving::One(log_ref), Exit::Purged);
             }
         }

@@ -18,7 +18,7 @@ impl QueueMachine {
             }
         }
         self.settle_matching(0, u64::MAX, |unacked| is_lost(unacked.log_ref), Outcome::Release);
-        let ready = self.ready.messages().map(|(seq, log_ref)| (seq, *log_ref));
+        let ready = self.ready.messages();
         let delayed = self.delayed.iter().map(|(seq, delayed)| (seq, delayed.message.log_ref));
         let lost: Vec<_> = ready.chain(delayed).filter(|(_, log_ref)| is_lost(*log_ref)).collect();
         for (seq, log_ref) in lost {

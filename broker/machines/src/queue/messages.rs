@@ -487,7 +487,7 @@ impl QueueMachine {
 
     /// The ready, unacked and delayed messages that are in the log.
     pub(super) fn stored_messages(&self) -> impl Iterator<Item = (u64, LogRef)> {
-        let ready = self.ready.messages().map(|(seq, log_ref)| (seq, *log_ref));
+        let ready = self.ready.messages();
         let unacked = self.stored_unacked().map(|(seq, unacked)| (seq, unacked.log_ref));
         ready.chain(unacked).chain(self.delayed.iter().map(|(seq, delayed)| (seq, delayed.message.log_ref)))
     }

@@ -14,6 +14,7 @@
 //! The highest byte of a message number identifies the level; it is 0 for the default priority. So a queue without
 //! priorities has a single level.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::mem::size_of;
 use std::ops::Range;
@@ -23,6 +24,7 @@ use crate::base::LogRef;
 use crate::base::block_map::BlockMap;
 
 mod dense;
+mod runs;
 
 /// The position of the byte that identifies the level in a message number.
 const PRIORITY_SHIFT: u32 = 56;
@@ -60,7 +62,7 @@ impl Level {
     #[inline]
     fn push(&mut self, log_ref: LogRef) -> u64 {
         let seq = self.next_seq;
-        self.dense.push(log_ref);
+        self.dense.push(seq, log_ref);
         self.next_seq += 1;
         seq
     }
@@ -109,7 +111,7 @@ impl Level {
 
     fn get(&self, seq: u64) -> Option<Message> {
         match self.position(seq) {
-            Some(position) => self.dense.get(position).copied().map(Message::new),
+            Some(position) => self.dense.get(position).map(Message::new),
             None => self.sparse.get(seq).copied(),
         }
     }
@@ -134,9 +136,9 @@ impl Level {
         self.next_seq - self.dense.span() as u64
     }
 
-    /// The dense part: consecutive messages from number [`Level::dense_first`] on, `None` for a tombstone.
-    pub(super) fn dense(&self) -> impl Iterator<Item = Option<&LogRef>> {
-        self.dense.positions()
+    /// The dense part in packed chunks: consecutive messages and tombstones from number [`Level::dense_first`] on.
+    pub(super) fn dense(&self) -> impl Iterator<Item = Cow<'_, [u8]>> {
+        self.dense.packed()
     }
 
     /// The sparse part (mostly requeued messages), ascending by number.
@@ -148,19 +150,11 @@ impl Level {
     fn messages_from(&self, from: u64) -> impl Iterator<Item = (u64, Message)> {
         let skipped = from.saturating_sub(self.dense_first());
         let skipped = usize::try_from(skipped).unwrap_or(usize::MAX).min(self.dense.span());
-        let dense = (self.dense_first() + skipped as u64..).zip(self.dense.positions().skip(skipped));
+        let dense = (self.dense_first() + skipped as u64..).zip(self.dense.positions_from(skipped));
         self.sparse
             .iter_from(from)
             .map(|(seq, message)| (seq, *message))
-            .chain(dense.filter_map(|(seq, log_ref)| Some((seq, Message::new(*log_ref?)))))
-    }
-
-    fn messages(&self) -> impl Iterator<Item = (u64, &LogRef)> {
-        let dense = (self.dense_first()..).zip(self.dense.positions());
-        self.sparse
-            .iter()
-            .map(|(seq, message)| (seq, &message.log_ref))
-            .chain(dense.filter_map(|(seq, log_ref)| Some((seq, log_ref?))))
+            .chain(dense.filter_map(|(seq, log_ref)| Some((seq, Message::new(log_ref?)))))
     }
 }
 
@@ -325,8 +319,14 @@ impl Ready {
     }
 
     /// All messages with their numbers: ascending within each priority, but the priorities are not in order.
-    pub(super) fn messages(&self) -> impl Iterator<Item = (u64, &LogRef)> {
-        self.levels().flat_map(|(_, level)| level.messages())
+    pub(super) fn messages(&self) -> impl Iterator<Item = (u64, LogRef)> {
+        self.levels().flat_map(|(_, level)| level.messages_from(0)).map(|(seq, message)| (seq, message.log_ref))
+    }
+
+    /// The log index of each message, or of several in a row with their number.
+    pub(super) fn entries(&self) -> impl Iterator<Item = (u64, u32)> {
+        let sparse = self.levels().flat_map(|(_, level)| level.sparse()).map(|(_, message)| (message.log_ref.index, 1));
+        sparse.chain(self.levels().flat_map(|(_, level)| level.dense.entries()))
     }
 
     /// The messages with this number or a higher one, ascending.
@@ -345,14 +345,14 @@ impl Ready {
     pub(super) fn heads(&self) -> impl Iterator<Item = LogRef> {
         self.levels().filter_map(|(_, level)| {
             let sparse = level.sparse().next().map(|(_, message)| message.log_ref);
-            sparse.or_else(|| level.dense.get(0).copied())
+            sparse.or_else(|| level.dense.get(0))
         })
     }
 
     /// The messages whose log entries have this index or a higher one.
-    pub(super) fn since(&self, index: u64) -> impl Iterator<Item = &LogRef> {
+    pub(super) fn since(&self, index: u64) -> impl Iterator<Item = LogRef> {
         self.levels().flat_map(move |(_, level)| {
-            let sparse = level.sparse().map(|(_, message)| &message.log_ref);
+            let sparse = level.sparse().map(|(_, message)| message.log_ref);
             let sparse = sparse.filter(move |log_ref| log_ref.index >= index);
             // The dense part is in log order, so the search ends at the first older message.
             let dense = level.dense.newest().take_while(move |log_ref| log_ref.index >= index);
@@ -388,20 +388,22 @@ impl Ready {
         self.others.insert(priority, level).is_none()
     }
 
-    /// Restores a tombstone at the end of a priority's dense part. Returns false if the dense part is empty, because it
-    /// never starts with a tombstone.
-    pub(super) fn restore_tombstone(&mut self, priority: u8) -> bool {
-        let seq = self.priority_byte(priority);
-        let Some(level) = self.level_mut(seq).filter(|level| level.dense.len() > 0) else {
-            return false;
-        };
-        level.dense.push_tombstone();
-        level.next_seq += 1;
-        true
-    }
-
-    /// Whether the restored messages of a priority obey this module's limit for tombstones.
-    pub(super) fn is_level_valid(&self, priority: u8) -> bool {
-        self.level(self.priority_byte(priority)).is_some_and(|level| !level.dense.is_mostly_tombstones())
+    /// Restores a priority's dense part from the chunks that `next_chunk` returns, up to the number `next_seq`. Returns
+    /// `None` if they do not fit, or have too many tombstones.
+    pub(super) fn restore_dense<'a>(
+        &mut self,
+        priority: u8,
+        next_seq: u64,
+        mut next_chunk: impl FnMut() -> Option<&'a [u8]>,
+    ) -> Option<()> {
+        let level = self.level_mut(self.priority_byte(priority))?;
+        let (mut last_index, mut bytes) = (0, 0);
+        while level.next_seq < next_seq {
+            let (span, size) = level.dense.restore(level.next_seq, next_chunk()?, &mut last_index)?;
+            (level.next_seq, bytes) = (level.next_seq + span as u64, bytes + size);
+        }
+        let len = (level.next_seq == next_seq && !level.dense.is_mostly_tombstones()).then(|| level.dense.len())?;
+        (self.len, self.bytes) = (self.len + len, self.bytes + bytes);
+        Some(())
     }
 }

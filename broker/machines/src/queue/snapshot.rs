@@ -3,7 +3,6 @@
 use super::attribute_index::Attributes;
 use super::ready::Level;
 use super::{QueueMachine, Unacked};
-use crate::base::LogRef;
 use crate::base::snapshot::{Error, Positions, Reader, Writer, ensure};
 
 impl QueueMachine {
@@ -51,21 +50,11 @@ impl QueueMachine {
         Ok(())
     }
 
-    /// Reads what [`write_dense`] has written. Each message and each tombstone takes at least one byte of the snapshot,
-    /// which bounds the memory that a damaged snapshot can claim.
+    /// Reads what [`write_dense`] has written.
     fn read_dense(&mut self, input: &mut Reader<'_>) -> Result<(), Error> {
         let (priority, first, next_seq) = input.take()?;
         ensure(first <= next_seq && self.ready.restore_level(priority, first), "numbers")?;
-        let mut index = 0_u64;
-        for _ in first..next_seq {
-            let Some((distance, offset, len)) = input.take()? else {
-                ensure(self.ready.restore_tombstone(priority), "entry")?;
-                continue;
-            };
-            index = index.checked_add(distance).filter(|index| *index > 0).ok_or(Error::Invalid("entry"))?;
-            self.ready.push(LogRef { index, offset, len }, Some(priority));
-        }
-        ensure(self.ready.is_level_valid(priority), "entry")
+        self.ready.restore_dense(priority, next_seq, || input.take().ok()).ok_or(Error::Invalid("entry"))
     }
 
     /// Reads what the queue knows of the sessions, and the messages that they hold.
@@ -121,14 +110,8 @@ impl QueueMachine {
     }
 }
 
-/// Writes the messages of one priority that were never delivered, with `None` for a tombstone. They are most of a long
-/// queue and in log order, so each has only the distance to the log index before it.
+/// Writes the messages of one priority that were never delivered. They are most of a long queue, and already packed.
 fn write_dense(priority: u8, level: &Level, out: &mut Writer) {
     out.put((priority, level.dense_first(), level.next_seq()));
-    let mut last = 0;
-    for log_ref in level.dense() {
-        out.put(
-            log_ref.map(|&LogRef { index, offset, len }| (index - std::mem::replace(&mut last, index), offset, len)),
-        );
-    }
+    level.dense().for_each(|chunk| out.put_bytes(&chunk));
 }

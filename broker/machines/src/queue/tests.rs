@@ -96,7 +96,7 @@ fn the_types_in_snapshots_keep_their_layout() {
 /// Checks the result of `QueueMachine::details` against a scan of all ready and unacked messages.
 fn check_details(machine: &QueueMachine, cached_from: u64) {
     let details = machine.details(cached_from);
-    let ready: Vec<LogRef> = machine.ready.messages().map(|(_, log_ref)| *log_ref).collect();
+    let ready: Vec<LogRef> = machine.ready.messages().map(|(_, log_ref)| log_ref).collect();
     let unacked: Vec<LogRef> = machine.stored_unacked().map(|(_, unacked)| unacked.log_ref).collect();
     let all = || ready.iter().chain(&unacked);
     let first = all().min_by_key(|log_ref| (log_ref.index, log_ref.offset));
@@ -112,10 +112,10 @@ fn check_details(machine: &QueueMachine, cached_from: u64) {
 
 /// Checks the invariants after a command, and compares all counters with a full recount.
 fn check(machine: &QueueMachine) {
-    let unacked = machine.unacked.iter().map(|(seq, unacked)| (seq, &unacked.log_ref));
+    let unacked = machine.unacked.iter().map(|(seq, unacked)| (seq, unacked.log_ref));
     let mut seqs = BTreeSet::new();
     let mut entries: BTreeMap<u64, u32> = BTreeMap::new();
-    let delayed = machine.delayed.iter().map(|(seq, delayed)| (seq, &delayed.message.log_ref));
+    let delayed = machine.delayed.iter().map(|(seq, delayed)| (seq, delayed.message.log_ref));
     for (seq, log_ref) in machine.ready.messages().chain(unacked).chain(delayed) {
         assert!(seqs.insert(seq), "message {seq} is in two states");
         *entries.entry(log_ref.index).or_default() += 1;
@@ -136,9 +136,9 @@ fn check(machine: &QueueMachine) {
     check_details(machine, entries.keys().nth(entries.len() / 2).copied().unwrap_or(0));
     assert_eq!(machine.base.live_entries.counts().collect::<BTreeMap<_, _>>(), entries, "messages by entry");
     assert_eq!(machine.ready.len(), machine.ready.messages().count());
-    let bytes = |places: &mut dyn Iterator<Item = &LogRef>| places.map(|log_ref| u64::from(log_ref.len)).sum::<u64>();
+    let bytes = |places: &mut dyn Iterator<Item = LogRef>| places.map(|log_ref| u64::from(log_ref.len)).sum::<u64>();
     assert_eq!(machine.ready.bytes(), bytes(&mut machine.ready.messages().map(|(_, log_ref)| log_ref)));
-    assert_eq!(machine.unacked_bytes, bytes(&mut machine.unacked.iter().map(|(_, unacked)| &unacked.log_ref)));
+    assert_eq!(machine.unacked_bytes, bytes(&mut machine.unacked.iter().map(|(_, unacked)| unacked.log_ref)));
     assert_eq!(machine.unacked.len(), machine.unacked.iter().count());
     check_unacked(machine);
     check_limits(machine, &seqs);

@@ -39,13 +39,19 @@ mod description;
 mod inbound;
 mod replies;
 mod round;
+mod running;
 mod session_ends;
 
 pub use description::{Consumer, Crash, Details, Replica};
 use inbound::Bounded;
 pub use inbound::{Inbound, MailboxPermit};
 pub use round::Round;
+pub use running::{PeerChanges, Running};
 use session_ends::PendingEnds;
+
+/// How many queues may work for one session at a time. What another client sends waits behind all of them on each thread,
+/// for about a tenth of a second. With fewer, a fanout would wait for the disks and not for the processors.
+pub const FANOUT_WIDTH: usize = 256;
 
 /// Events for a connection's actor that do not come from its socket.
 #[derive(Message, Debug)]
@@ -132,6 +138,7 @@ pub struct Directory {
     transport: Arc<dyn Transport>,
     next_session: AtomicU64,
     groups: Mutex<FxHashMap<GroupId, Group>>,
+    running: Running,
     /// Whether this node's view of the metadata has everything that was committed before this incarnation started.
     up_to_date: AtomicBool,
     stopping: AtomicBool,
@@ -187,6 +194,7 @@ impl Directory {
             transport,
             next_session: AtomicU64::new(1),
             groups: Mutex::default(),
+            running: Running::default(),
             up_to_date: AtomicBool::new(false),
             stopping: AtomicBool::new(false),
             sessions: Mutex::default(),
@@ -338,10 +346,7 @@ impl Directory {
             tracing::warn!("this node leads no queue that another node can lead: set its clock, and restart it");
         }
         for node in before.symmetric_difference(nodes) {
-            for mailbox in self.mailboxes() {
-                // The mailbox bound can be ignored: one message each time a node becomes or stops being skewed.
-                mailbox.force_send(Inbound::DrainChanged(*node));
-            }
+            self.running.tell(|| Inbound::DrainChanged(*node));
         }
     }
 
@@ -364,7 +369,7 @@ impl Directory {
             (self.resolve_leader(entry), entry.leader.is_none())
         };
         if ask {
-            self.ask(group);
+            self.ask(group, false);
         }
         leader
     }
@@ -399,8 +404,8 @@ impl Directory {
         }
     }
 
-    /// Asks the replicas who leads; the answer comes as [`SessionEvent::Leader`].
-    pub fn ask(&self, group: GroupId) {
+    /// Asks the replicas who leads; the answer comes as [`SessionEvent::Leader`]. See [`LeaderQuery::can_wait`].
+    pub fn ask(&self, group: GroupId, can_wait: bool) {
         let Some(queue) = self.view.queue_by_group(group) else {
             return;
         };
@@ -410,9 +415,9 @@ impl Directory {
         }
         for replica in queue.replicas() {
             if *replica == self.node {
-                self.deliver(group, Inbound::LeaderQuery(self.node));
+                self.deliver(group, Inbound::LeaderQuery { from: self.node, can_wait });
             } else {
-                self.tell(*replica, Kind::LeaderQuery(LeaderQuery { group }));
+                self.tell(*replica, Kind::LeaderQuery(LeaderQuery { group, can_wait }));
             }
         }
     }
@@ -421,7 +426,7 @@ impl Directory {
     pub fn send(&self, group: GroupId, leader: &Leader, batch: Bytes) -> Result<(), NotSent> {
         match leader {
             Leader::Unknown => {
-                self.ask(group);
+                self.ask(group, false);
                 Err(NotSent::NoLeader)
             }
             Leader::Local(mailbox) => match mailbox.offer(Inbound::batch(self.node, batch)) {
@@ -458,6 +463,12 @@ impl Directory {
 
     /// Records the mailbox of the group's actor, which runs on this node or is about to.
     pub fn register(&self, group: GroupId, mailbox: MailboxRef<Inbound>) {
+        self.running.enter(group, mailbox.clone());
+        self.register_dormant(group, mailbox);
+    }
+
+    /// The same for a mailbox that starts its actor when that is needed.
+    pub fn register_dormant(&self, group: GroupId, mailbox: MailboxRef<Inbound>) {
         let mut groups = self.groups();
         let entry = groups.entry(group).or_default();
         entry.mailbox = Some(Arc::new(Bounded::new(mailbox)));
@@ -472,9 +483,9 @@ impl Directory {
         self.groups().get(&group)?.mailbox.clone()
     }
 
-    /// Every group actor of this node.
-    pub fn mailboxes(&self) -> Vec<MailboxRef<Inbound>> {
-        self.groups().values().filter_map(|group| group.mailbox.clone()).collect()
+    /// The actors that are told when another node changes.
+    pub fn running(&self) -> &Running {
+        &self.running
     }
 
     /// Sends a message to the group's actor on this node. Drops it if there is no actor or its mailbox is full.
@@ -515,6 +526,8 @@ impl Directory {
             entry.leader = leader;
             entry.crashed.clear();
             self.notify(group, entry);
+            drop(groups);
+            self.repeat_ends(group);
         }
     }
 
@@ -575,6 +588,7 @@ impl Directory {
     /// Tells the sessions of the queues that `node` leads to resend, because messages on its peer link may have been
     /// lost.
     pub fn peer_link_reset(&self, node: NodeId) {
+        self.pending_ends.hurry();
         let groups = self.groups();
         for (group, entry) in groups.iter() {
             if entry.leader == Some(node) {
@@ -586,6 +600,7 @@ impl Directory {
     /// The queue was deleted on all nodes. Returns the mailbox of its actor, if this node has one.
     pub fn queue_gone(&self, group: GroupId) -> Option<MailboxRef<Inbound>> {
         self.queue_ended(group);
+        self.running.leave(group);
         self.groups().remove(&group)?.mailbox
     }
 
@@ -601,6 +616,7 @@ impl Directory {
     /// Unregisters the group's actor because this node's replica is removed, while the queue continues on other nodes.
     /// Returns the actor's mailbox.
     pub fn replica_removed(&self, group: GroupId) -> Option<MailboxRef<Inbound>> {
+        self.running.leave(group);
         let mailbox = {
             let mut groups = self.groups();
             let entry = groups.get_mut(&group)?;
@@ -629,7 +645,7 @@ impl Directory {
             entry.leader = None;
             self.notify(group, entry);
         }
-        self.ask(group);
+        self.ask(group, false);
     }
 
     /// Records that this node's view of the metadata has everything that was committed before this incarnation started.

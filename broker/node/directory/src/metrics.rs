@@ -26,6 +26,10 @@ pub struct Metrics {
     pub lost_messages: IntCounter,
     pub truncated_queues: IntCounter,
     pub crashed_replicas: IntGauge,
+    pub queue_replicas: IntGauge,
+    pub awake_replicas: IntGauge,
+    pub wake_ups: IntCounter,
+    pub sweep_backlog: IntGaugeVec,
 }
 
 impl Metrics {
@@ -80,6 +84,10 @@ impl Metrics {
                 "warren_crashed_replicas",
                 "Replicas on this node that have crashed and stay down",
             )),
+            queue_replicas: register(IntGauge::new("warren_replicas", "Replicas of durable queues on this node")),
+            awake_replicas: register(IntGauge::new("warren_awake_replicas", "Those of them that are not dormant")),
+            wake_ups: counter("warren_replica_wake_ups_total", "Times that a replica has got an actor"),
+            sweep_backlog: gauges("warren_sweep_backlog", "Replicas that the sweep has yet to reach", "step"),
         }
     }
 }

@@ -22,6 +22,7 @@ use warren_proto::node::{AdminForward, AdminRows, ClockReading, NoReplica, NodeM
 use warren_proto::record::{Command, SessionId, system};
 use warren_proto::{METADATA_GROUP, queue, record};
 
+use crate::queue::handle::SweepEvent;
 use crate::replicas::metadata::PeerEvent;
 
 /// Dispatches messages from the peer links to the actors' mailboxes.
@@ -29,6 +30,7 @@ pub struct NodeInbox {
     pub directory: Arc<Directory>,
     /// The mailbox of the actor that runs the metadata replica and manages this node's queue replicas.
     pub metadata: MailboxRef<PeerEvent>,
+    pub sweep: MailboxRef<SweepEvent>,
     /// Handles admin requests that other nodes forward, and their replies.
     pub admin: Arc<dyn Forwarded>,
     pub alarms: Arc<Alarms>,
@@ -68,7 +70,14 @@ impl NodeInbox {
                     self.directory.replica_crashed(from, crashed.group);
                 }
             }
-            Kind::LeaderQuery(query) => self.directory.deliver(query.group, Inbound::LeaderQuery(from)),
+            Kind::LeaderQuery(query) => {
+                self.directory.deliver(query.group, Inbound::LeaderQuery { from, can_wait: query.can_wait });
+            }
+            Kind::Digests(digests) => {
+                let changes_seen = self.directory.running().changes().count;
+                // If the mailbox is full, one side or the other sends them again.
+                let _ = self.sweep.offer(SweepEvent::Digests { from, changes_seen, digests });
+            }
             Kind::SessionGone(gone) => {
                 // Only the node that a session is on may report that the session has ended.
                 if gone.node == from {
@@ -195,31 +204,21 @@ impl Inbox for NodeInbox {
     fn peer_changed(&self, node: NodeId, state: PeerState) {
         let up = matches!(state, PeerState::Up { .. });
         let replaced = self.directory.peer_is(node, state);
-        for mailbox in self.directory.mailboxes() {
-            let event = if up { Event::PeerUp(node) } else { Event::PeerDown(node) };
-            // The mailbox bound can be ignored: one message per group each time a peer's state changes.
-            mailbox.force_send(Inbound::Group(event));
-            if let Some(incarnation) = replaced {
-                mailbox.force_send(Inbound::IncarnationEnded { node, incarnation });
-            }
+        let (running, event) = (self.directory.running(), if up { Event::PeerUp } else { Event::PeerDown });
+        running.tell_change(Some(node), || Inbound::Group(event(node)));
+        if let Some(incarnation) = replaced {
+            running.tell(|| Inbound::IncarnationEnded { node, incarnation });
         }
         self.send_peer_event(PeerEvent::Peer { node, state });
     }
 
     fn peer_link_reset(&self, node: NodeId) {
-        for mailbox in self.directory.mailboxes() {
-            // Bypassing the mailbox's limit is safe: each peer link reset sends only two messages per group.
-            mailbox.force_send(Inbound::Group(Event::PeerLinkReset(node)));
-            mailbox.force_send(Inbound::PeerLinkReset(node));
-        }
+        self.directory.running().tell_change(Some(node), || Inbound::PeerLinkReset(node));
         self.directory.peer_link_reset(node);
     }
 
     fn peer_link_writable(&self, node: NodeId) {
-        for mailbox in self.directory.mailboxes() {
-            // The mailbox bound can be ignored: at most one message per send that the peer link refused.
-            mailbox.force_send(Inbound::PeerLinkWritable(node));
-        }
+        self.directory.running().tell(|| Inbound::PeerLinkWritable(node));
     }
 
     fn forgotten(&self, reason: String) {

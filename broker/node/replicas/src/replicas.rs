@@ -7,7 +7,8 @@
 //!                                                            └──────────── what has become of them ────────┘
 //! ```
 //!
-//! Nothing else starts or stops a queue's actor. The metadata hold the desired state, [`Replicas`] reconciles this node
+//! Nothing else starts or ends a replica. Whether one that is running has an actor or is dormant is up to its handle
+//! (`queue/handle.rs`) and the sweep (`replicas/sweep.rs`). The metadata hold the desired state, [`Replicas`] reconciles this node
 //! with it, and the actors are registered in the [`directory`](warren_directory::directory). There is one exception: after a
 //! panic, a transient queue's actor stops itself and asks the metadata to delete the queue, because there is no log to
 //! rebuild it from.
@@ -42,6 +43,7 @@ pub mod exchange;
 pub mod metadata;
 pub mod orphans;
 pub mod owner;
+pub mod sweep;
 
 #[cfg(test)]
 mod tests;
@@ -54,7 +56,7 @@ pub enum State {
     ///
     /// So a founder has also had no replica before it first joins, and none has to assume that it has lost a log.
     Waiting(Arc<Queue>),
-    /// The replica's actor was started.
+    /// The replica was started. It may be dormant.
     Running {
         /// The placement epoch that brought the replica here. Earlier placements, which a restarted node replays, do
         /// not affect it.

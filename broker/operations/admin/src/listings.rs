@@ -13,7 +13,7 @@ use warren_host::resources::{self, Watermark, resident_bytes};
 use warren_machines::metadata::{Kind, Queue, Vhost};
 use warren_session::session::Certificate;
 
-use super::local::{Question, Replica};
+use super::local::{Question, REPLICAS_PER_QUESTION, Replica};
 use super::members::{counted_by, leader_of};
 use super::{Admin, Failure, Rows, json};
 
@@ -33,10 +33,14 @@ impl Admin {
 
     /// Like `replicas_of`. With `in_detail`, includes the statistics that require a scan of the queue's messages.
     pub async fn replicas(&self, groups: Vec<u64>, in_detail: bool) -> BTreeMap<u64, Vec<Replica>> {
-        let question = Question::Replicas { groups, in_detail };
+        let groups = match groups.is_empty() {
+            true => self.view.catalog().all_queues().map(|queue| queue.group).collect(),
+            false => groups,
+        };
         let mut found: BTreeMap<u64, Vec<Replica>> = BTreeMap::new();
-        for row in self.rows_of_all(question).await {
-            if let Ok(replica) = warren_admin_api::json::read::<Replica>(&row) {
+        for part in groups.chunks(REPLICAS_PER_QUESTION) {
+            let rows = self.rows_of_all(Question::Replicas { groups: part.to_vec(), in_detail }).await;
+            for replica in rows.iter().filter_map(|row| warren_admin_api::json::read::<Replica>(row).ok()) {
                 // A vector would reserve room for four replicas, which adds up over thousands of queues.
                 let replicas = found.entry(replica.group).or_default();
                 replicas.reserve_exact(1);

@@ -6,21 +6,23 @@ use tokio::sync::oneshot;
 use warren_admin_api::{ReplayRow, Request, Scan};
 use warren_directory::directory::Inbound;
 pub use warren_directory::directory::Replica;
-use warren_directory::mailbox::MailboxRef;
 use warren_directory::statistics::{RowKind, Spans};
 use warren_machines::backup::Ask;
-use warren_machines::metadata::GROUP;
 use warren_proto::record::SessionId;
 
 use super::browse::Projection;
 use super::closing::ConnectionFilter;
 use super::{Admin, NODES_TIMEOUT, json, sessions};
 
+/// The replicas of so many queues are described at a time. A node does that well within its time limit, and its answer
+/// delays little else on the peer link.
+pub(super) const REPLICAS_PER_QUESTION: usize = 1_024;
+
 /// A question from one node to another.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum Question {
-    /// Asks for a [`Replica`] for each of these groups that runs on the node. An empty list means all queues.
+    /// Asks for a [`Replica`] for each of these groups that runs on the node.
     Replicas {
         groups: Vec<u64>,
         /// Whether to include the statistics that require a scan of the queue's messages.
@@ -157,11 +159,14 @@ impl Admin {
     }
 
     pub(super) async fn own_replicas(&self, groups: &[u64], in_detail: bool) -> Vec<Replica> {
-        let mailboxes: Vec<MailboxRef<Inbound>> = if groups.is_empty() {
-            self.directory.mailboxes()
-        } else {
-            groups.iter().filter_map(|group| self.directory.mailbox(*group)).collect()
-        };
+        if groups.len() > REPLICAS_PER_QUESTION {
+            let mut replicas = Vec::new();
+            for part in groups.chunks(REPLICAS_PER_QUESTION) {
+                replicas.extend(Box::pin(self.own_replicas(part, in_detail)).await);
+            }
+            return replicas;
+        }
+        let mailboxes = Vec::from_iter(groups.iter().filter_map(|group| self.directory.mailbox(*group)));
         let mut waiting = Vec::with_capacity(mailboxes.len());
         for mailbox in mailboxes {
             let (answer_tx, answer) = oneshot::channel();
@@ -172,9 +177,7 @@ impl Admin {
         let deadline = tokio::time::Instant::now() + NODES_TIMEOUT / 2;
         let mut replicas = Vec::with_capacity(waiting.len());
         for answer in waiting {
-            if let Ok(Ok(description)) = tokio::time::timeout_at(deadline, answer).await
-                && (description.group != GROUP || groups.contains(&GROUP))
-            {
+            if let Ok(Ok(description)) = tokio::time::timeout_at(deadline, answer).await {
                 replicas.push(description);
             }
         }

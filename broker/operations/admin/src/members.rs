@@ -307,9 +307,13 @@ impl Admin {
         if !draining {
             return Ok(Vec::new());
         }
-        let until = Instant::now() + MOVE_TIMEOUT;
+        let (mut until, mut least) = (Instant::now() + MOVE_TIMEOUT, usize::MAX);
         loop {
+            let began = Instant::now();
             let led = self.led_here().await;
+            if led < least {
+                (until, least) = (Instant::now() + MOVE_TIMEOUT, led);
+            }
             if led == 0 {
                 return Ok(Vec::new());
             }
@@ -318,7 +322,8 @@ impl Admin {
                 tracing::warn!(led, "this node is draining, but still leads queues that no other node can lead");
                 return Ok(Vec::new());
             }
-            tokio::time::sleep(POLL_INTERVAL).await;
+            // With many queues, most of the time is left to the sweep, which also describes them.
+            tokio::time::sleep(POLL_INTERVAL.max(2 * began.elapsed())).await;
         }
     }
 
@@ -356,8 +361,9 @@ impl Admin {
 
     /// The number of queues led by this node that another node could take over.
     async fn led_here(&self) -> usize {
-        let here = self.own_replicas(&[], false).await;
-        let own = self.directory.node();
+        let (own, catalog) = (self.directory.node(), self.view.catalog());
+        let groups = catalog.all_queues().filter(|queue| queue.replicas().contains(&own)).map(|queue| queue.group);
+        let here = self.own_replicas(&Vec::from_iter(groups), false).await;
         let may_lead = |node: &NodeId| *node != own && self.may_lead(*node);
         let goes = |replica: &&Replica| replica.role == "leader" && replica.caught_up_voters.iter().any(may_lead);
         here.iter().filter(goes).count()

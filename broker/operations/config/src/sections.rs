@@ -353,6 +353,8 @@ sections! {
         unapplied_bytes_max: u64 = 16 << 20 => bytes(64 << 10..=4 << 30),
         /// Recent log entries that a queue's leader keeps in memory
         queue_cached_bytes_max: u64 = 2 << 20 => bytes(64 << 10..=1 << 30),
+        /// While more replicas than this are awake, an idle one falls dormant after a second, and not after 30
+        idle_replicas_max: usize = 128 => number("N", 0..=1_000_000),
         /// Limit for each category of memory held for clients: a fraction of RAM (0.15) or a size (1GiB)
         /// The categories are: unread deliveries; channels and consumers; queues, exchanges and bindings; an MQTT store.
         client_memory_max: Watermark = Watermark::Part(150) => memory(),

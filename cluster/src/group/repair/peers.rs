@@ -24,7 +24,7 @@ pub(in crate::group) struct Peers {
     /// Nodes that are asked besides the known members, which may be old.
     others: Vec<NodeId>,
     /// See [`RepairRequest::nonce`].
-    nonce: u64,
+    pub(in crate::group) nonce: u64,
     /// Each peer's latest answer.
     pub(super) answers: BTreeMap<NodeId, RepairAnswer>,
     requests: BTreeMap<NodeId, RepairRequest>,

@@ -17,8 +17,10 @@ use crate::statistics::{Lengths, QueueGauges};
 pub struct Replica {
     pub group: u64,
     pub node: u64,
-    /// `leader`, `follower`, `candidate`, `repairing` or `crashed`.
+    /// `leader`, `follower`, `candidate`, `repairing`, `crashed`, or `opening` until the sweep has reached it. Of a dormant
+    /// queue without a leader, the replica that would be elected says `leader`.
     pub role: String,
+    pub is_dormant: bool,
     /// The group's voters, as known to this replica.
     pub voters: Vec<u64>,
     /// The group's learners, as known to this replica.
@@ -85,6 +87,13 @@ impl Replica {
             is_repairing: status.is_repairing,
             is_pair: core.is_pair(),
             recovery_epoch: core.recovery_epoch(),
+            ..self.with_status(status)
+        }
+    }
+
+    /// Adds the term and the log positions.
+    pub fn with_status(self, status: Status) -> Self {
+        Self {
             term: Some(status.term),
             last_index: Some(status.last_index),
             commit: Some(status.commit),

@@ -12,6 +12,7 @@ use warren_cluster::log::writer::Persisted;
 use warren_machines::backup;
 use warren_machines::base::{BrowseFrom, BrowsedPart};
 use warren_machines::metadata::Queue;
+use warren_proto::node::Digest;
 use warren_proto::queue;
 
 use super::{Replica, SessionEvent};
@@ -57,8 +58,10 @@ pub enum Inbound {
     PeerLinkReset(NodeId),
     /// The peer link to the given node has room again. For this node: its sessions have taken a round of an inbox.
     PeerLinkWritable(NodeId),
-    /// The given node asks who leads the group.
-    LeaderQuery(NodeId),
+    /// A node asks who leads the group: see [`LeaderQuery`](warren_proto::node::LeaderQuery).
+    LeaderQuery { from: NodeId, can_wait: bool },
+    /// The given node's replica is dormant, and asks for this one's digest.
+    Compare(NodeId, Digest),
     /// The queue's settings changed.
     Configured(Arc<Queue>),
     /// The queue's target replicas and preferred leader.
@@ -141,21 +144,21 @@ impl Inbound {
 
 /// A reservation in a mailbox's byte budget, released when the message is dropped.
 #[derive(Debug, Default)]
-pub struct MailboxPermit(Option<(Arc<AtomicUsize>, usize)>);
+pub struct MailboxPermit(Option<(Arc<[AtomicUsize; 2]>, usize, usize)>);
 
 impl MailboxPermit {
     /// Reserves `bytes` unless the total would exceed `most`. An empty mailbox accepts one message of any size.
-    fn take(waiting: &Arc<AtomicUsize>, bytes: usize, most: usize) -> Option<Self> {
+    fn take(waiting: &Arc<[AtomicUsize; 2]>, kind: usize, bytes: usize, most: usize) -> Option<Self> {
         let fits = |before: usize| (before == 0 || before + bytes <= most).then_some(before + bytes);
-        waiting.fetch_update(Ordering::Relaxed, Ordering::Relaxed, fits).ok()?;
-        Some(Self(Some((waiting.clone(), bytes))))
+        waiting[kind].fetch_update(Ordering::Relaxed, Ordering::Relaxed, fits).ok()?;
+        Some(Self(Some((waiting.clone(), kind, bytes))))
     }
 }
 
 impl Drop for MailboxPermit {
     fn drop(&mut self) {
-        if let Some((waiting, bytes)) = self.0.take() {
-            waiting.fetch_sub(bytes, Ordering::Relaxed);
+        if let Some((waiting, kind, bytes)) = self.0.take() {
+            waiting[kind].fetch_sub(bytes, Ordering::Relaxed);
         }
     }
 }
@@ -164,24 +167,24 @@ impl Drop for MailboxPermit {
 #[derive(Debug)]
 pub(super) struct Bounded<M> {
     mailbox: M,
-    batches: Arc<AtomicUsize>,
-    raft: Arc<AtomicUsize>,
+    /// The bytes of the batches, and of the Raft messages.
+    waiting: Arc<[AtomicUsize; 2]>,
 }
 
 impl<M: Mailbox<Inbound>> Bounded<M> {
     pub(super) fn new(mailbox: M) -> Self {
-        Self { mailbox, batches: Arc::default(), raft: Arc::default() }
+        Self { mailbox, waiting: Arc::default() }
     }
 }
 
 impl<M: Mailbox<Inbound>> Mailbox<Inbound> for Bounded<M> {
     fn offer(&self, mut message: Inbound) -> Result<(), Refused> {
-        let (room, bytes, waiting) = match &mut message {
-            Inbound::Batch { bytes, room, .. } => (room, bytes, &self.batches),
-            Inbound::Raft { bytes, room } => (room, bytes, &self.raft),
+        let (room, bytes, kind) = match &mut message {
+            Inbound::Batch { bytes, room, .. } => (room, bytes, 0),
+            Inbound::Raft { bytes, room } => (room, bytes, 1),
             _ => return self.mailbox.offer(message),
         };
-        *room = MailboxPermit::take(waiting, bytes.len(), WAITING_BYTES_MAX).ok_or(Refused::Full)?;
+        *room = MailboxPermit::take(&self.waiting, kind, bytes.len(), WAITING_BYTES_MAX).ok_or(Refused::Full)?;
         self.mailbox.offer(message)
     }
 

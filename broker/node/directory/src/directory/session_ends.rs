@@ -7,66 +7,100 @@
 //!
 //! Until a queue has applied the end, it keeps the session's consumers and unsettled deliveries.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use warren_cluster::GroupId;
 use warren_proto::node::{SessionEnded, node_message::Kind};
 use warren_proto::record::{Command, SessionId, system};
 
-use super::{Directory, SessionEvent};
+use super::{Directory, FANOUT_WIDTH, SessionEvent};
 
 /// The maximum number of pending "session ended" notices.
 const PENDING_ENDS_MAX: usize = 65_536;
+/// A notice is repeated at its first, second and fourth retry, and so on. From this one on, the pause stays the same.
+const RETRIES_PAUSE_MAX: u32 = 8;
 
 /// A "session ended" notice: the queue that it is for, and the session.
 type PendingEnd = (GroupId, SessionId);
 
 /// The "session ended" notices that queues have not acknowledged yet.
 #[derive(Default)]
-pub(super) struct PendingEnds(Mutex<BTreeSet<PendingEnd>>);
+pub(super) struct PendingEnds(Mutex<Ends>);
+
+#[derive(Default)]
+struct Ends {
+    /// The notices that were sent, each with the number of retries that it has seen.
+    sent: BTreeMap<PendingEnd, u32>,
+    /// The further queues of the sessions that have used more than [`FANOUT_WIDTH`]. No list is empty.
+    waiting: BTreeMap<SessionId, VecDeque<GroupId>>,
+}
+
+impl Ends {
+    fn sessions(&self, group: GroupId) -> impl Iterator<Item = SessionId> {
+        let from_group = self.sent.range((group, SessionId::SYSTEM)..);
+        from_group.map_while(move |((other, session), _)| (*other == group).then_some(*session))
+    }
+
+    fn next_waiting(&mut self, session: SessionId) -> Option<GroupId> {
+        let groups = self.waiting.get_mut(&session)?;
+        let next = groups.pop_front();
+        if groups.is_empty() {
+            self.waiting.remove(&session);
+        }
+        next
+    }
+}
 
 impl PendingEnds {
-    fn notices(&self) -> MutexGuard<'_, BTreeSet<PendingEnd>> {
+    fn lock(&self) -> MutexGuard<'_, Ends> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Adds a notice, unless [`PENDING_ENDS_MAX`] are pending.
     fn insert(&self, group: GroupId, session: SessionId) {
-        let mut notices = self.notices();
-        if notices.len() < PENDING_ENDS_MAX {
-            notices.insert((group, session));
+        let mut ends = self.lock();
+        if ends.sent.len() < PENDING_ENDS_MAX {
+            ends.sent.insert((group, session), 0);
         }
-    }
-
-    /// Removes a notice. Returns whether it was pending and the last one for its queue.
-    fn acknowledge(&self, group: GroupId, session: SessionId) -> bool {
-        let mut notices = self.notices();
-        notices.remove(&(group, session)) && !has_notice_for(&notices, group)
-    }
-
-    /// Removes all notices for the queue.
-    fn remove_all(&self, group: GroupId) {
-        self.notices().retain(|(other, _)| *other != group);
     }
 
     /// Whether a notice for the queue is pending.
     pub(super) fn has_any(&self, group: GroupId) -> bool {
-        has_notice_for(&self.notices(), group)
+        self.lock().sessions(group).next().is_some()
     }
 
-    /// All pending notices, sorted by queue.
-    fn all(&self) -> Vec<PendingEnd> {
-        self.notices().iter().copied().collect()
+    /// Makes the next retry repeat all notices, because some may have been lost.
+    pub(super) fn hurry(&self) {
+        self.lock().sent.values_mut().for_each(|retries| *retries = 0);
     }
-}
 
-fn has_notice_for(notices: &BTreeSet<PendingEnd>, group: GroupId) -> bool {
-    let first = notices.range((group, SessionId::SYSTEM)..).next();
-    first.is_some_and(|(other, _)| *other == group)
+    /// The notices to repeat at this retry, sorted by queue, and those to send for the first time.
+    fn retry(&self) -> (Vec<PendingEnd>, Vec<PendingEnd>) {
+        let mut ends = self.lock();
+        let is_due = |(end, retries): (&PendingEnd, &mut u32)| {
+            *retries = retries.wrapping_add(1);
+            (retries.is_power_of_two() || retries.is_multiple_of(RETRIES_PAUSE_MAX)).then_some(*end)
+        };
+        let (due, mut next) = (ends.sent.iter_mut().filter_map(is_due).collect(), Vec::new());
+        // Queues that are down must not keep the session alive in the others.
+        for session in Vec::from_iter(ends.waiting.keys().copied()) {
+            next.extend((0..FANOUT_WIDTH / 8).map_while(|_| Some((ends.next_waiting(session)?, session))));
+        }
+        (due, next)
+    }
 }
 
 impl Directory {
+    /// Calls [`Directory::end_session_in`] for each of a session's queues, for [`FANOUT_WIDTH`] of them at a time.
+    pub fn end_session(&self, groups: impl IntoIterator<Item = GroupId>, session: SessionId) {
+        let mut first = VecDeque::from_iter(groups);
+        if first.len() > FANOUT_WIDTH {
+            self.pending_ends.lock().waiting.insert(session, first.split_off(FANOUT_WIDTH));
+        }
+        first.into_iter().for_each(|group| self.end_session_in(group, session));
+    }
+
     /// Tells a queue that a session of this node has ended, and unsubscribes the session from its leader changes.
     ///
     /// The notice is resent until the queue acknowledges it. If too many notices are pending already, the queue's
@@ -75,6 +109,14 @@ impl Directory {
         self.pending_ends.insert(group, session);
         self.tell_end(group, &[session]);
         self.unwatch(group, session);
+    }
+
+    /// Sends a queue's pending notices to its new leader.
+    pub(super) fn repeat_ends(&self, group: GroupId) {
+        let sessions = Vec::from_iter(self.pending_ends.lock().sessions(group));
+        if !sessions.is_empty() {
+            self.tell_end(group, &sessions);
+        }
     }
 
     fn tell_end(&self, group: GroupId, sessions: &[SessionId]) {
@@ -98,15 +140,15 @@ impl Directory {
 
     /// Tells queues again which sessions of this node have ended. To be called about once a second.
     pub fn retry_session_ends(&self) {
-        let pending = self.pending_ends.all();
+        let (pending, next) = self.pending_ends.retry();
+        next.into_iter().for_each(|(group, session)| self.end_session_in(group, session));
         for ends in pending.chunk_by(|one, other| one.0 == other.0) {
             let group = ends[0].0;
             let sessions: Vec<SessionId> = ends.iter().map(|(_, session)| *session).collect();
             if self.view.queue_by_group(group).is_some() {
                 self.tell_end(group, &sessions);
             } else {
-                self.pending_ends.remove_all(group);
-                self.forget(group);
+                sessions.into_iter().for_each(|session| self.end_acknowledged(group, session));
             }
         }
     }
@@ -123,9 +165,17 @@ impl Directory {
 
     /// Stops resending the end of a local session to a queue, which has acknowledged it.
     pub fn end_acknowledged(&self, group: GroupId, session: SessionId) {
-        if self.pending_ends.acknowledge(group, session) {
+        let mut ends = self.pending_ends.lock();
+        if ends.sent.remove(&(group, session)).is_none() {
+            return;
+        }
+        let is_last = ends.sessions(group).next().is_none();
+        let next = ends.next_waiting(session);
+        drop(ends);
+        if is_last {
             self.forget(group);
         }
+        next.into_iter().for_each(|group| self.end_session_in(group, session));
     }
 
     /// Ends a failed local session, which can no longer list its queues, in all queues that it watches.
@@ -136,9 +186,7 @@ impl Directory {
             let used = groups.iter().filter(|(_, entry)| entry.watchers.contains(&session));
             used.map(|(group, _)| *group).collect()
         };
-        for group in used {
-            self.end_session_in(group, session);
-        }
+        self.end_session(used, session);
     }
 
     /// Tells the sessions of this node that use the queue to close.

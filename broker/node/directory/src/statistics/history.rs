@@ -87,6 +87,8 @@ impl<T: MetricGroup> TimeSeries<T> {
             self.changes =
                 (0..T::NAMES.len()).map(|index| change(self.sampled.at(index), self.now.at(index))).collect();
             (self.sampled, self.last, self.rings) = (self.now, tick, Vec::new());
+        } else {
+            self.rings = Vec::new();
         }
     }
 

@@ -18,6 +18,9 @@ use super::history::TimeSeries;
 use super::metrics::{DeadLettered, Disk, Lengths, Messages, MetricGroup, QueueGauges};
 use super::session::Pace;
 
+/// On a node that reports for more queues than this, the dormant ones keep no history. It takes more memory than they do.
+const HISTORIES_MAX: usize = 1_000;
+
 /// The statistics that a queue's leader reports, or a replica that has no leader.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct QueueReport {
@@ -69,7 +72,7 @@ impl QueueReport {
 /// Statistics of the queues that this node leads.
 #[derive(Debug, Default)]
 pub(super) struct Queues {
-    pub(super) queues: FxHashMap<GroupId, QueueState>,
+    pub(super) queues: FxHashMap<GroupId, Box<QueueState>>,
     pub(super) vhosts: FxHashMap<VhostName, (TimeSeries<Lengths>, QueueGauges)>,
     /// Those of `queues` that have no leader.
     pub(super) leaderless: FxHashSet<GroupId>,
@@ -94,6 +97,7 @@ pub(super) struct QueueState {
     pub(super) last: QueueReport,
     /// Whether this node reports for the queue, as its leader or its stand-in.
     pub(super) is_chosen: bool,
+    is_dormant: bool,
 }
 
 impl QueueState {
@@ -127,14 +131,15 @@ impl Queues {
             // Counts from before this replica became the leader are the baseline, not a change. A transient queue has
             // had no other leader, so its baseline is zero.
             let before = report.raft.map(|_| report).unwrap_or_default();
-            QueueState {
+            Box::new(QueueState {
                 queue: queue.clone(),
                 since_ms: crate::clock::wall_ms(),
                 messages: TimeSeries::starting_at(before.messages),
                 lengths: TimeSeries::starting_at(before.lengths),
                 last: before,
                 is_chosen: false,
-            }
+                is_dormant: false,
+            })
         });
         if report.leads() {
             self.turnover.advance(&state.last.balance, &report.balance);
@@ -152,7 +157,7 @@ impl Queues {
             state.queue = queue.clone();
             state.messages.now = report.messages;
             state.lengths.now = report.lengths;
-            state.last = report;
+            (state.last, state.is_dormant) = (report, false);
             state.is_chosen |= report.leads();
         });
     }
@@ -177,9 +182,10 @@ impl Queues {
 
     pub(super) fn sample(&mut self, tick: u64, catalog: &Catalog) {
         self.lengths.sample(tick);
+        let are_many = self.queues.len() > HISTORIES_MAX;
         for queue in self.queues.values_mut() {
-            queue.messages.sample(tick);
-            queue.lengths.sample(tick);
+            queue.messages.sample_as(tick, are_many && queue.is_dormant);
+            queue.lengths.sample_as(tick, are_many && queue.is_dormant);
         }
         self.vhosts.retain(|name, (lengths, _)| {
             lengths.sample(tick);
@@ -192,6 +198,38 @@ impl Statistics {
     /// The queues whose replica on this node has reported that it has no leader.
     pub fn leaderless(&self) -> Vec<GroupId> {
         self.queues().leaderless.iter().copied().collect()
+    }
+
+    /// Makes this node report for a dormant queue, or with `None` no longer.
+    pub fn list_dormant(&self, queue: &Arc<Queue>, report: Option<QueueReport>) {
+        let mut queues = self.queues();
+        queues.forget(queue.group);
+        if let Some(report) = report.filter(|_| reports(queue)) {
+            queues.report(queue, report);
+            queues.leaderless.remove(&queue.group);
+            queues.update(queue.group, |state| (state.is_chosen, state.is_dormant) = (true, true));
+        }
+    }
+
+    /// Notes that a queue is dormant, and its latest metadata.
+    pub fn note_dormant(&self, queue: &Arc<Queue>) {
+        self.queues().update(queue.group, |state| (state.queue, state.is_dormant) = (queue.clone(), true));
+    }
+
+    /// Counts the creation of a queue. Called by the node of its first leader.
+    pub fn queue_created(&self, queue: &Queue) {
+        self.clients().all.churn.now.queue_created += u64::from(!queue.is_hidden());
+    }
+
+    /// Counts the deletion of a queue if this node leads it, and removes its statistics.
+    pub fn queue_deleted(&self, queue: &Queue) {
+        let last = self.queues().queues.get(&queue.group).map(|state| state.last);
+        if let Some(last) = last.filter(QueueReport::leads) {
+            self.clients().all.churn.now.queue_deleted += u64::from(!queue.is_delay());
+            // The metadata can remove a queue without a word to its machine.
+            self.queues().turnover.gone[Exit::Deleted as usize] += last.lengths.messages;
+        }
+        self.queues().forget(queue.group);
     }
 
     /// Says whether this node's replica is the stand-in of a queue, unless that has got a leader meanwhile.
@@ -250,20 +288,5 @@ impl Reporter {
         if self.last.take().is_some() {
             self.statistics.queues().forget(group);
         }
-    }
-
-    /// Counts the creation of a queue. Called by its first leader.
-    pub fn created(&self, queue: &Queue) {
-        self.statistics.clients().all.churn.now.queue_created += u64::from(!queue.is_hidden());
-    }
-
-    /// Counts the deletion of a queue if this replica is its leader, and removes its statistics.
-    pub fn deleted(&mut self, queue: &Queue) {
-        if let Some(last) = self.last.filter(QueueReport::leads) {
-            self.statistics.clients().all.churn.now.queue_deleted += u64::from(!queue.is_delay());
-            // The metadata can remove a queue without a word to its machine.
-            self.statistics.queues().turnover.gone[Exit::Deleted as usize] += last.lengths.messages;
-        }
-        self.step_down(queue.group);
     }
 }

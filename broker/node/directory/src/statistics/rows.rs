@@ -198,7 +198,7 @@ impl Statistics {
         // Release the lock between chunks, so that reporting queues are not blocked for the whole scan.
         for some in groups.chunks(QUEUES_PER_LOCK) {
             let queues = self.queues();
-            rows.extend(some.iter().filter_map(|group| queues.queues.get(group)).map(&read));
+            rows.extend(some.iter().filter_map(|group| queues.queues.get(group)).map(|state| read(state)));
         }
         rows
     }

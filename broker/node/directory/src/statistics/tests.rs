@@ -153,7 +153,7 @@ fn a_queue_is_counted_only_by_its_leader() {
     assert_eq!(rows[0].messages.rates[0], 2.0, "what came before it was led from here is no change");
     first.step_down(1);
     assert_eq!(node(&statistics), (7, 1, 1));
-    second.deleted(&two);
+    statistics.queue_deleted(&two);
     assert_eq!(node(&statistics), (0, 0, 0));
     assert_eq!(statistics.node(Spans::default()).churn.now.queue_deleted, 1);
 }

@@ -1,22 +1,24 @@
 //! The actor around a [`SupervisedReplica`]: its mailbox, timers and clock.
 
-use std::sync::Arc;
 use std::time::Duration;
 
+use actix::dev::channel;
 use actix::prelude::*;
+use tokio::sync::Semaphore;
 use warren_cluster::group::Error;
 use warren_directory::clock::now_ms;
 use warren_directory::directory::Inbound;
 use warren_directory::fairness::{FilterTurn, Turn};
 use warren_directory::fatal;
-use warren_directory::mailbox::{MailboxRef, start_registered};
-use warren_machines::metadata::Queue;
 
-use super::supervisor::{Environment, SupervisedReplica};
+use super::supervisor::SupervisedReplica;
 use super::timer::{HasTimer, QueueTimer};
 
 /// The length of a Raft tick.
 const TICK: Duration = Duration::from_millis(100);
+
+/// Replicas are opened on threads of their own, so many at a time that a deep backlog does not keep the others waiting.
+static OPENING: Semaphore = Semaphore::const_new(4);
 
 /// The actor that runs one replica of a durable queue.
 pub struct QueueActor {
@@ -29,24 +31,29 @@ pub struct QueueActor {
 }
 
 impl QueueActor {
-    /// Starts the actor of a replica on `arbiter`. `register` gets its mailbox before the actor runs.
-    pub fn start(
-        arbiter: &ArbiterHandle,
-        queue: Arc<Queue>,
-        environment: impl FnOnce(MailboxRef<Inbound>) -> Environment + Send + 'static,
-        register: impl FnOnce(Addr<Self>),
-    ) {
-        let (capacity, turn) = super::allowance(&queue);
-        start_registered(arbiter, capacity, register, move |ctx| {
-            let environment = environment(Arc::new(ctx.address().recipient()));
-            Self {
-                replica: SupervisedReplica::new(queue, environment).with_head_timestamp(),
-                ticking: None,
-                timer: QueueTimer::default(),
-                turn,
-                is_filtering: false,
-            }
+    /// Starts the actor of a replica on `arbiter`.
+    pub fn start(arbiter: &ArbiterHandle, mut replica: SupervisedReplica) -> Addr<Self> {
+        let (capacity, turn) = super::allowance(replica.queue());
+        let (sender, receiver) = channel::channel(capacity);
+        arbiter.spawn(async move {
+            let is_unopened = replica.is_unopened();
+            let begin = move || {
+                replica.begin(now_ms()).unwrap_or_else(|error| fatal::stop_group(&error));
+                replica
+            };
+            let replica = match is_unopened {
+                true => {
+                    let _permit = OPENING.acquire().await;
+                    // It only fails if the node stops.
+                    let Ok(replica) = tokio::task::spawn_blocking(begin).await else { return };
+                    replica
+                }
+                false => begin(),
+            };
+            let actor = Self { replica, ticking: None, timer: QueueTimer::default(), turn, is_filtering: false };
+            Context::with_receiver(receiver).run(actor);
         });
+        Addr::new(sender)
     }
 
     /// Calls `act` with the current time, and then sets the timers.
@@ -65,10 +72,12 @@ impl QueueActor {
         let ended_ms = now_ms();
         match self.replica.next_wake(ended_ms) {
             Some((due, next_check_ms)) => self.timer.arm(ctx, due, next_check_ms, |actor, ctx| {
-                actor.run(ctx, |actor, now| {
-                    let is_due = actor.timer.needs_entry(now);
-                    actor.replica.wake(is_due, now)
-                });
+                let now = now_ms();
+                let woken = actor.replica.wake(actor.timer.needs_entry(now), now);
+                match woken.and_then(|()| actor.replica.fall_dormant(now)) {
+                    Ok(true) => ctx.stop(),
+                    result => actor.after(result.map(drop), now, ctx),
+                }
             }),
             None => self.timer.stop(ctx),
         }
@@ -118,7 +127,7 @@ impl Actor for QueueActor {
     type Context = Context<Self>;
 
     fn started(&mut self, ctx: &mut Self::Context) {
-        self.run(ctx, |actor, now| actor.replica.begin(now));
+        self.after(Ok(()), now_ms(), ctx);
     }
 }
 

@@ -166,9 +166,7 @@ impl Mailbox<SessionEvent> for SessionMailbox {
 
 impl DeadLetterPublisher {
     pub(super) fn new(queue: Arc<Queue>, directory: Arc<Directory>, view: View) -> Self {
-        let publisher = Self { queue, directory, view, session: None, warnings: Warnings::default() };
-        publisher.warn_if_at_most_once();
-        publisher
+        Self { queue, directory, view, session: None, warnings: Warnings::default() }
     }
 
     /// Replaces the queue's metadata.
@@ -180,7 +178,7 @@ impl DeadLetterPublisher {
         }
     }
 
-    fn warn_if_at_most_once(&self) {
+    pub(super) fn warn_if_at_most_once(&self) {
         let settings = &self.queue.settings;
         if settings.dead_letter_strategy == DeadLetterStrategy::AtLeastOnce && !settings.is_at_least_once() {
             tracing::warn!(
@@ -310,9 +308,7 @@ impl DeadLetterPublisher {
         self.warnings = Warnings::default();
         let Some(session) = self.session.take() else { return };
         self.directory.close_session(session.id);
-        for group in session.lanes.targets() {
-            self.directory.end_session_in(group, session.id);
-        }
+        self.directory.end_session(session.lanes.targets(), session.id);
     }
 }
 

@@ -10,6 +10,10 @@ impl DemandWatchers {
         self.0.push(watcher);
     }
 
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
     /// Must precede the confirms of a step, or a link would use the same demand twice.
     pub(super) fn tell(&mut self, demand: impl FnOnce() -> u64) {
         self.0.retain(|watcher| !watcher.is_closed());

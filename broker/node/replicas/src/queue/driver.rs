@@ -13,7 +13,7 @@ use super::replica::QueueReplica;
 /// A leader's work for its machine. A replica gets a new driver whenever its term or its role changes, unless it becomes the
 /// leader. `now_ms` is the node's clock.
 #[allow(unused_variables, reason = "the defaults do nothing")]
-pub trait Driver {
+pub trait Driver: Send {
     /// The replica has become the leader.
     fn elected(&mut self, replica: &mut QueueReplica, now_ms: u64) {}
 
@@ -64,6 +64,11 @@ pub trait Driver {
 
     /// The queue is idle.
     fn release_memory(&mut self) {}
+
+    /// Whether a leader that falls dormant has to keep it.
+    fn has_state(&self) -> bool {
+        false
+    }
 }
 
 /// For a machine that needs no driver.

@@ -53,7 +53,7 @@ pub(super) struct Outbox {
     /// Whether the queue's state machine has ended.
     has_ended: bool,
     /// The number of deliveries to consumers of a stream since this replica started.
-    stream_deliveries: u64,
+    pub(super) stream_deliveries: u64,
     /// See [`Events::credit`].
     pub(super) credit: u32,
     /// See [`Events::recovery_epoch`].
@@ -113,6 +113,11 @@ impl Outbox {
         for peer in self.directory.peers() {
             self.announce_to(peer);
         }
+    }
+
+    /// Must be called when a leader wakes.
+    pub(super) fn resume_leading(&mut self, leader_epoch: LeaderEpoch) {
+        self.leader_epoch = Some(leader_epoch);
     }
 
     /// Announces to a node that this replica leads; does nothing if it does not.
@@ -384,11 +389,6 @@ impl Outbox {
     /// that the queue is gone, and that must not overtake the reply to the session that deleted it.
     pub(super) fn has_announced_end(&self) -> bool {
         self.has_ended && self.buffers.is_empty() && self.stalled.is_empty() && self.deferred.is_empty()
-    }
-
-    /// The number of deliveries to consumers of a stream since this replica started.
-    pub(super) fn stream_deliveries(&self) -> u64 {
-        self.stream_deliveries
     }
 
     /// The nodes for which messages are waiting because their peer links were full.

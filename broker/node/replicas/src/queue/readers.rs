@@ -228,6 +228,10 @@ impl Driver for Readers {
         self.lines[PLAIN].continues.then_some(now_ms)
     }
 
+    fn has_state(&self) -> bool {
+        !self.readers.is_empty()
+    }
+
     fn awaits_turn(&self) -> bool {
         self.lines[FILTERED].continues
     }

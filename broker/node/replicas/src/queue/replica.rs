@@ -11,20 +11,21 @@ use std::task::Poll;
 
 use bytes::Bytes;
 use warren_cluster::group::shell::{GroupShell, Io, Output};
-use warren_cluster::group::{Error, Event, GroupCore, Options, Payload, Role};
+use warren_cluster::group::{Error, Event, GroupCore, Payload, Role};
 use warren_cluster::{GroupId, NodeId};
 use warren_directory::directory::{Directory, Inbound, LeaderEpoch, leader_is};
 use warren_directory::metadata::MetadataClient;
 use warren_directory::metrics::METRICS;
 use warren_directory::statistics::{QueueReport, Reporter};
 use warren_machines::base::{AnyMachine, Effect, LogRef, Losses, MessageMachine};
-use warren_machines::metadata::{Catalog, Queue};
+use warren_machines::metadata::Queue;
 use warren_machines::queue::Preview;
-use warren_proto::node::{ReplicaStatus, node_message::Kind};
+use warren_proto::node::{Digests, ReplicaStatus, node_message::Kind};
 use warren_proto::queue;
 use warren_proto::record::{self, Command, batches, system};
 
 use self::backup::Backup;
+pub(super) use self::lifecycle::{Leftovers, Waking};
 use self::propose::Proposals;
 pub use self::reclaim::IDLE_LOG_BYTES_MAX;
 use self::reclaim::Reclaim;
@@ -40,12 +41,13 @@ use super::report::HeadTimestamp;
 use super::tail::Tail;
 use super::unreachable::UnreachableNodes;
 use super::utilisation::Utilisation;
-use super::{Deadline, Driver, MachineKind};
+use super::{Deadline, Driver};
 
 mod backup;
 mod damage;
 mod describe;
 pub(super) mod early;
+mod lifecycle;
 mod members;
 mod propose;
 mod questions;
@@ -83,8 +85,6 @@ pub struct QueueReplica {
     /// Whether a leader transfer is about to begin.
     is_leaving: bool,
     answers: reads::Answers,
-    /// The replica that should become the first leader; `None` if the group is not new.
-    first_leader: Option<NodeId>,
     placement: PlacementPlan,
     /// When to check again whether the sessions still exist, ascending.
     session_checks_ms: Vec<u64>,
@@ -110,106 +110,12 @@ pub struct QueueReplica {
     backups: BTreeMap<u64, Backup>,
     demand: DemandWatchers,
     ending: Ending,
-    /// The operators' questions that wait for the disk, each with the index of the entry that it needs.
-    questions: Vec<(u64, Inbound)>,
+    /// The operators' questions that wait for the disk, each with the index of the entry that it needs, or for an
+    /// election.
+    questions: Vec<(Option<u64>, Inbound)>,
 }
 
 impl QueueReplica {
-    /// Opens the replica. [`QueueReplica::begin`] must be called next.
-    pub fn open(
-        queue: Arc<Queue>,
-        kind: MachineKind,
-        directory: Arc<Directory>,
-        metadata: MetadataClient,
-        io: Io,
-        options: Options,
-    ) -> Result<Self, Error> {
-        let group = queue.group;
-        let new = !io.is_stored(group)?;
-        let machine = kind.new_machine(&queue, &directory);
-        let catalog = metadata.view().catalog();
-        let may_have_lost_log = may_have_lost_log(&catalog, &io, group);
-        let reclaim = Reclaim::new(&options);
-        let options = Options {
-            placement_epoch: queue.placement_epoch(),
-            recovery_epoch: queue.recovery_epoch(),
-            added_since_epoch: added_since_epoch(&catalog, &io),
-            may_have_lost_log,
-            skipped_entries: queue.skipped_entries.clone(),
-            ..options
-        };
-        // If the node may have lost an earlier replica of this group, the founders may be outdated. The replica then
-        // starts without members and learns them from the leader.
-        let founders = if may_have_lost_log && queue.placement_epoch() > 0 { &[] } else { queue.founders() };
-        let mut shell = GroupShell::open(io.clone(), group, founders, machine, options)?;
-        shell.core_mut().force_recovery(queue.founders(), queue.recovery_epoch());
-        // A node that joins gets its replicas in the same way, but has had no other data directory.
-        let had_other_data = catalog.node(io.node).is_some_and(|known| known.data_dir_id != io.data_dir_id);
-        if new && had_other_data && shell.core().may_have_lost_log() {
-            tracing::warn!(group, queue = %queue.resource(), "the replica on this node may have lost its log; its leader restores it");
-        }
-        let may_be_truncated = new && may_have_lost_log && queue.replicas() == [io.node];
-        let first_leader = first_leader(&queue).filter(|_| new);
-        let outbox = Outbox::new(group, directory.clone());
-        let dead_letters = DeadLetterPublisher::new(queue.clone(), directory.clone(), metadata.view().clone());
-        let reporter = Reporter::new(directory.statistics().clone());
-        if first_leader == Some(io.node) && queue.placement_epoch() == 0 {
-            reporter.created(&queue);
-        }
-        Ok(Self {
-            queue,
-            directory,
-            metadata,
-            io,
-            shell,
-            outputs: Vec::new(),
-            outbox,
-            dead_letters,
-            pending: PendingBatches::default(),
-            credit: Credit::default(),
-            driver: (kind.driver)(),
-            new_driver: kind.driver,
-            pending_resyncs: Vec::new(),
-            role: Role::Follower,
-            term: 0,
-            proposed_settings: 0,
-            proposals: Proposals::default(),
-            preview: None,
-            is_leaving: false,
-            answers: reads::Answers::new(),
-            first_leader,
-            placement: PlacementPlan::default(),
-            session_checks_ms: Vec::new(),
-            unreachable_nodes: UnreachableNodes::default(),
-            losses_before: None,
-            partial_entries: BTreeMap::new(),
-            may_be_truncated,
-            reclaim,
-            utilisation: Utilisation::default(),
-            reporter,
-            leaderless_since_ms: None,
-            is_level: false,
-            head_timestamp: None,
-            tail: Tail::default(),
-            backups: BTreeMap::new(),
-            demand: DemandWatchers::default(),
-            ending: Ending::default(),
-            questions: Vec::new(),
-        })
-    }
-
-    /// Finds out which peers are reachable, and starts an election if this replica should be the first leader.
-    pub fn begin(&mut self, now_ms: u64) -> Result<(), Error> {
-        self.shell.detect_unreachable_members();
-        let is_alone = self.queue.replicas().len() == 1;
-        match self.first_leader {
-            Some(leader) if leader != self.io.node && !is_alone => self.shell.core_mut().let_campaign_first(leader),
-            None if !is_alone => {}
-            _ => self.shell.handle(Event::Campaign),
-        }
-        self.drive(now_ms)
-    }
-
     /// Handles one message. Must not be called again after [`Inbound::Stop`].
     pub fn handle(&mut self, message: Inbound, now_ms: u64) -> Result<(), Error> {
         match message {
@@ -270,6 +176,7 @@ impl QueueReplica {
                 }
             }
             Inbound::PeerLinkReset(node) => {
+                self.shell.handle(Event::PeerLinkReset(node));
                 self.outbox.on_peer_link_reset(node);
                 if self.role == Role::Leader {
                     // The node may have missed this replica's leader announcement, and everything that was sent to it
@@ -284,22 +191,24 @@ impl QueueReplica {
                 }
             }
             Inbound::PeerLinkWritable(node) => self.outbox.on_peer_link_writable(node),
-            Inbound::LeaderQuery(from) => self.tell_leader(from),
+            Inbound::LeaderQuery { from, .. } => self.tell_leader(from),
+            Inbound::Compare(from, digest) => {
+                let digests = Vec::from_iter(self.shell.core_mut().compare(from, &digest));
+                if !digests.is_empty() {
+                    self.directory.tell(from, Kind::Digests(Digests { digests, is_answer: true }));
+                }
+            }
             Inbound::Configured(queue) => {
                 self.update_queue(queue);
                 self.propose_settings();
             }
-            Inbound::Describe { .. } | Inbound::Browse { .. } | Inbound::Query { .. } | Inbound::Backup { .. } => {
-                self.ask(message, now_ms)?
-            }
+            Inbound::Describe { .. }
+            | Inbound::Browse { .. }
+            | Inbound::Query { .. }
+            | Inbound::Backup { .. }
+            | Inbound::Tail { .. } => self.ask(message, now_ms)?,
             Inbound::DeadLetterEvent(session, event) => self.dead_letters.on_event(session, *event, now_ms),
             Inbound::WatchDemand(watcher) => self.demand.add(watcher),
-            Inbound::Tail { from, answer } => {
-                if self.role == Role::Leader {
-                    drop(answer.send(self.tail.read(from, now_ms)));
-                }
-                return Ok(());
-            }
             Inbound::Stop { delete } => {
                 self.dead_letters.stop();
                 if delete {
@@ -307,7 +216,7 @@ impl QueueReplica {
                         self.reporter.hurry();
                         self.report(now_ms);
                     }
-                    self.reporter.deleted(&self.queue);
+                    self.directory.statistics().queue_deleted(&self.queue);
                     self.shell.drop_group();
                 }
                 self.reporter.step_down(self.queue.group);
@@ -353,31 +262,29 @@ impl QueueReplica {
         if self.role != Role::Leader {
             return self.reclaim.due_ms().map(|due_ms| (None, Some(due_ms)));
         }
-        let publishes = self.proposals.next_ms.map(|at_ms| at_ms.max(now_ms));
-        let dead_letters = self.dead_letters.next_tick_ms(self.machine(), now_ms);
-        let reads = self.outbox.is_pausing().then_some(now_ms);
-        let session_checks_ms = self.session_checks_ms.first().map(|at_ms| (*at_ms).max(now_ms));
-        let check_ms =
-            publishes
-                .into_iter()
-                .chain(dead_letters)
-                .chain(session_checks_ms)
-                .chain(reads)
-                .chain(self.disconnected_timeout_ms().and_then(|disconnected_timeout_ms| {
-                    self.unreachable_nodes.next_timeout_ms(disconnected_timeout_ms)
-                }))
-                .chain(self.driver.next_wake_ms(self.machine(), now_ms))
-                .chain(self.ending.next_check_ms())
-                .chain(self.placement.next_check_ms())
-                .chain(self.reporter.next_check_ms())
-                .chain(self.reclaim.due_ms())
-                .chain(self.backups.values().map(|backup| backup.expires_ms))
-                .min();
+        let check_ms = [self.next_check_ms(now_ms), self.reporter.next_check_ms(), self.reclaim.due_ms()];
+        let check_ms = check_ms.into_iter().flatten().min();
         let core = self.shell.core_mut();
         let deadline_ms = core.machine().next_deadline();
         let deadline =
             deadline_ms.map(|deadline_ms| Deadline { deadline_ms, at_ms: core.local_time_ms(deadline_ms, now_ms) });
         Some((deadline, check_ms))
+    }
+
+    /// When a leader has work that cannot be done ahead of time.
+    fn next_check_ms(&self, now_ms: u64) -> Option<u64> {
+        let disconnected = self.disconnected_timeout_ms();
+        let times = [
+            self.proposals.next_ms.map(|at_ms| at_ms.max(now_ms)),
+            self.dead_letters.next_tick_ms(self.machine(), now_ms),
+            self.session_checks_ms.first().map(|at_ms| (*at_ms).max(now_ms)),
+            self.outbox.is_pausing().then_some(now_ms),
+            disconnected.and_then(|timeout_ms| self.unreachable_nodes.next_timeout_ms(timeout_ms)),
+            self.driver.next_wake_ms(self.machine(), now_ms),
+            self.ending.next_check_ms(),
+            self.placement.next_check_ms(),
+        ];
+        times.into_iter().flatten().chain(self.backups.values().map(|backup| backup.expires_ms)).min()
     }
 
     /// Does the work that waited for the queue's timer. Must be called at the times that [`QueueReplica::next_wake`]
@@ -838,34 +745,5 @@ impl StreamLog for Log<'_> {
         // The caller reads any message of the entry, so the queue must have removed those that are lost.
         let (time_ms, payload, holes) = self.entry_with_holes(index)?;
         (holes.is_empty() || !self.core.machine().has_messages_in(index, &holes)).then_some((time_ms, payload))
-    }
-}
-
-/// The node that should become the group's first leader.
-fn first_leader(queue: &Queue) -> Option<NodeId> {
-    match queue.preferred_leader() {
-        0 => queue.replicas().first().copied(),
-        leader => Some(leader),
-    }
-}
-
-/// The first placement epoch that can have added a replica to this node's present data directory. Earlier placements
-/// refer to a directory that the node has lost.
-fn added_since_epoch(catalog: &Catalog, io: &Io) -> u64 {
-    match catalog.node(io.node) {
-        Some(known) if known.data_dir_id == io.data_dir_id => known.first_group,
-        // The metadata do not know this data directory yet, so no placement refers to it; the leader says when the
-        // replica has caught up.
-        _ => u64::MAX,
-    }
-}
-
-/// Whether this node may have had a replica of the group before, in a data directory that it has lost.
-fn may_have_lost_log(catalog: &Catalog, io: &Io, group: GroupId) -> bool {
-    match catalog.nodes().find(|(node, _)| *node == io.node) {
-        Some((_, known)) if known.data_dir_id == io.data_dir_id => group < known.first_group,
-        // The metadata only know an earlier data directory of this node, so the group may be older than the present
-        // directory.
-        _ => true,
     }
 }

@@ -20,6 +20,10 @@ pub(super) struct HeadTimestamp {
 }
 
 impl HeadTimestamp {
+    pub(super) fn has_head(&self) -> bool {
+        self.head.is_some()
+    }
+
     /// The timestamp of `head`. Calls `read` for its payload only if the head has changed or the last read failed.
     pub(super) fn refresh<P: Into<Poll<Option<Bytes>>>>(
         &mut self,

@@ -12,47 +12,36 @@
 //! the queue, and nothing else. Sessions are told, and the operator can inspect the queue, skip the entry or delete the
 //! queue.
 //!
+//! The supervisor also decides when an idle replica falls dormant: see `handle.rs`.
+//!
 //! A replica repairs records that it cannot read. Other storage errors stop or restart the node.
 
 use std::sync::Arc;
 
 use warren_cluster::GroupId;
-use warren_cluster::group::shell::Io;
-use warren_cluster::group::{Error, Event, Options};
+use warren_cluster::group::{Error, Event};
 use warren_cluster::log::writer::Persisted;
 use warren_directory::contain::{Panic, contain};
 use warren_directory::directory::{Crash, Directory, Inbound, Replica};
 use warren_directory::mailbox::MailboxRef;
-use warren_directory::metadata::MetadataClient;
 use warren_directory::metrics::METRICS;
 use warren_directory::statistics::{QueueReport, Reporter};
 use warren_machines::metadata::Queue;
 
-use super::replica::QueueReplica;
-use super::{Deadline, Kinds};
+use super::Deadline;
+use super::dormant::Facts;
+use super::environment::Environment;
+use super::handle::Handle;
+use super::replica::{QueueReplica, Waking};
 
 /// A replica that crashes more often than this within [`CRASHES_WITHIN_MS`] stays down, whatever the reasons are.
 const CRASHES_MAX: usize = 3;
 /// The time window in which a replica's crashes count towards [`CRASHES_MAX`].
 const CRASHES_WITHIN_MS: u64 = 60_000;
 
-/// The node's services and options that are needed to open or reopen a replica.
-#[derive(Clone)]
-pub struct Environment {
-    /// Locates queues, sessions and leaders.
-    pub directory: Arc<Directory>,
-    /// Reads and changes the metadata.
-    pub metadata: MetadataClient,
-    /// Gets [`Inbound::Restart`], which must be passed to [`SupervisedReplica::handle`].
-    pub mailbox: MailboxRef<Inbound>,
-    /// The log and the peer links.
-    pub io: Io,
-    /// Options of the Raft group.
-    pub options: Options,
-    pub kinds: Kinds,
-}
-
 enum State {
+    /// Before [`SupervisedReplica::begin`].
+    New(Option<Waking>),
     Running(Box<QueueReplica>),
     /// The replica restarts when [`Inbound::Restart`] with this number arrives. `None`: it stays down.
     Stopped(Option<u64>),
@@ -61,7 +50,8 @@ enum State {
 /// A queue replica that is restarted after a panic.
 pub struct SupervisedReplica {
     queue: Arc<Queue>,
-    environment: Environment,
+    handle: Arc<Handle>,
+    environment: Arc<Environment>,
     state: State,
     /// The latest crashes, with their times. Empty once an operator has resumed the replica.
     crashes: Vec<(u64, Crash)>,
@@ -69,8 +59,11 @@ pub struct SupervisedReplica {
     restarts: u64,
     /// `Some` once the other nodes were told that the replica stays down.
     stays_down: Option<Box<StaysDown>>,
-    /// Whether the leader's statistics include the timestamp of the queue's head message.
-    reports_head_timestamp: bool,
+    /// The number of messages that it has got from its handle.
+    handled: u64,
+    /// When a client or a peer has last needed the replica, and when to check whether it is idle.
+    used_ms: u64,
+    idle_check_ms: u64,
 }
 
 /// Counts in `warren_crashed_replicas`, and reports the replica's last counts, for as long as it exists.
@@ -107,31 +100,45 @@ impl Persisted for RestartAfterWrites {
 }
 
 impl SupervisedReplica {
-    /// A replica that is not open yet. [`SupervisedReplica::begin`] must be called next.
-    pub fn new(queue: Arc<Queue>, environment: Environment) -> Self {
+    pub(super) fn new(
+        queue: Arc<Queue>,
+        handle: Arc<Handle>,
+        environment: Arc<Environment>,
+        waking: Option<Waking>,
+    ) -> Self {
         Self {
             queue,
+            handle,
             environment,
-            state: State::Stopped(None),
+            state: State::New(waking),
             crashes: Vec::new(),
             restarts: 0,
             stays_down: None,
-            reports_head_timestamp: false,
+            handled: 0,
+            used_ms: 0,
+            idle_check_ms: 0,
         }
     }
 
-    /// Makes the leader report its head message's timestamp. Off by default, because the log reads for it would change
-    /// which reads a simulation's disk faults hit.
-    pub(super) fn with_head_timestamp(mut self) -> Self {
-        self.reports_head_timestamp = true;
-        self
+    pub fn queue(&self) -> &Arc<Queue> {
+        &self.queue
     }
 
-    /// Opens the replica and starts it.
+    /// Whether [`SupervisedReplica::begin`] waits for the disk.
+    pub(super) fn is_unopened(&self) -> bool {
+        matches!(self.state, State::New(None))
+    }
+
+    /// Opens or wakes the replica, and starts it.
     pub fn begin(&mut self, now_ms: u64) -> Result<(), Error> {
-        let Environment { directory, metadata, io, options, kinds, .. } = self.environment.clone();
+        self.note_use(now_ms);
+        let waking = match std::mem::replace(&mut self.state, State::Stopped(None)) {
+            State::New(waking) => waking,
+            State::Running(_) | State::Stopped(_) => None,
+        };
+        let environment = &*self.environment;
         let queue = self.queue.clone();
-        let kind = match kinds.of(&queue) {
+        let kind = match environment.kinds.of(&queue) {
             Ok(kind) => kind,
             Err(reason) => {
                 tracing::error!(queue = %queue.resource(), reason, "the queue's replica on this node stays down, and its data stay");
@@ -140,24 +147,58 @@ impl SupervisedReplica {
                 return Ok(());
             }
         };
-        match contain(|| QueueReplica::open(queue, kind, directory, metadata, io, options)) {
-            Ok(replica) => {
-                let mut replica = Box::new(replica?);
-                if self.reports_head_timestamp {
-                    replica.enable_head_timestamp();
-                }
-                self.state = State::Running(replica);
-                if self.stays_down.take().is_some() {
-                    self.environment.directory.announce_crash(self.queue.group, true, None);
-                }
+        let opened = contain(|| match waking {
+            Some(waking) => QueueReplica::resume(queue, environment, waking, &Facts::new(environment, now_ms)),
+            None => QueueReplica::open(queue, kind, environment),
+        });
+        let (replica, beginning) = match opened {
+            Ok(opened) => opened?,
+            Err(panic) => {
+                self.crashed(&panic, now_ms);
+                return Ok(());
             }
-            Err(panic) => self.crashed(&panic, now_ms),
+        };
+        self.state = State::Running(Box::new(replica));
+        if self.stays_down.take().is_some() {
+            self.environment.directory.announce_crash(self.queue.group, true, None);
         }
-        self.try_run(now_ms, |replica| replica.begin(now_ms)).unwrap_or(Ok(()))
+        self.try_run(now_ms, |replica| replica.begin(beginning, now_ms)).unwrap_or(Ok(()))
+    }
+
+    fn note_use(&mut self, now_ms: u64) {
+        (self.used_ms, self.idle_check_ms) = (now_ms, now_ms + self.environment.dormancy.idle_ms);
+    }
+
+    /// Lets the replica fall dormant if it has been idle for long enough. Must follow [`Self::wake`]. If it returns true, the
+    /// actor must stop.
+    pub fn fall_dormant(&mut self, now_ms: u64) -> Result<bool, Error> {
+        let dormancy = self.environment.dormancy;
+        if now_ms < self.idle_check_ms {
+            return Ok(false);
+        }
+        self.idle_check_ms = now_ms + dormancy.idle_ms;
+        if self.environment.awake() <= dormancy.awake_max && now_ms.abs_diff(self.used_ms) < dormancy.patience_ms {
+            return Ok(false);
+        }
+        let mut is_ready = false;
+        let prepare = |replica: &mut QueueReplica| {
+            replica.prepare_dormancy(now_ms + dormancy.idle_ms, now_ms).map(|it| is_ready = it)
+        };
+        self.try_run(now_ms, prepare).unwrap_or(Ok(()))?;
+        let take_apart = |changes_seen| match std::mem::replace(&mut self.state, State::Stopped(None)) {
+            State::Running(replica) => contain(|| replica.into_dormant(changes_seen, now_ms)).ok(),
+            State::New(_) | State::Stopped(_) => None,
+        };
+        Ok(is_ready && self.handle.fall_dormant(&self.environment, self.handled, take_apart))
     }
 
     /// Handles one message. Must not be called again after [`Inbound::Stop`] and [`Inbound::Retire`].
     pub fn handle(&mut self, message: Inbound, now_ms: u64) -> Result<(), Error> {
+        self.handled += 1;
+        if matches!(message, Inbound::Batch { .. } | Inbound::Raft { .. } | Inbound::Resync(_) | Inbound::Browse { .. })
+        {
+            self.note_use(now_ms);
+        }
         if let Inbound::Placed(queue) | Inbound::Configured(queue) = &message {
             let is_changed = queue.skipped_entries != self.queue.skipped_entries;
             self.queue = queue.clone();
@@ -188,13 +229,19 @@ impl SupervisedReplica {
 
     /// Whether the replica is running and needs Raft ticks.
     pub fn needs_ticks(&self) -> bool {
-        matches!(&self.state, State::Running(replica) if replica.needs_ticks())
+        self.replica().is_some_and(QueueReplica::needs_ticks)
     }
 
     /// When to call [`Self::wake`]: at the state machine's next deadline, and at the next time that other work is due.
-    /// `None` if the replica is stopped, or nothing is due.
+    /// `None` if the replica is stopped.
     pub fn next_wake(&mut self, now_ms: u64) -> Option<(Option<Deadline>, Option<u64>)> {
-        self.run(now_ms, |replica| replica.next_wake(now_ms)).flatten()
+        if self.handle.is_busy() && !self.replica().is_some_and(|replica| replica.core().is_working()) {
+            self.handle.set_quiet();
+        }
+        // The clock may have been set back.
+        self.idle_check_ms = self.idle_check_ms.min(now_ms + self.environment.dormancy.idle_ms);
+        let (deadline, check_ms) = self.run(now_ms, |replica| replica.next_wake(now_ms))?.unwrap_or_default();
+        Some((deadline, Some(check_ms.map_or(self.idle_check_ms, |check_ms| check_ms.min(self.idle_check_ms)))))
     }
 
     /// Tells the replica, if it is running, that its timer has fired: see [`QueueReplica::wake`].
@@ -216,7 +263,7 @@ impl SupervisedReplica {
     pub fn replica(&self) -> Option<&QueueReplica> {
         match &self.state {
             State::Running(replica) => Some(replica),
-            State::Stopped(_) => None,
+            State::New(_) | State::Stopped(_) => None,
         }
     }
 
@@ -274,9 +321,9 @@ impl SupervisedReplica {
         {
             tracing::error!(queue = %self.queue.resource(), %panic, "a crashed replica could not be cleaned up completely");
         }
-        let Environment { directory, io, mailbox, .. } = &self.environment;
+        let Environment { directory, io, .. } = &*self.environment;
         if restarts {
-            io.after_writes(self.queue.group, self.restarts, Arc::new(RestartAfterWrites(mailbox.clone())));
+            io.after_writes(self.queue.group, self.restarts, Arc::new(RestartAfterWrites(self.handle.clone())));
         } else {
             self.stays_down.get_or_insert_with(|| Box::new(StaysDown::new(&self.queue, directory, counts)));
             directory.announce_crash(self.queue.group, false, None);
@@ -296,7 +343,7 @@ impl SupervisedReplica {
     }
 
     fn handle_stopped(&mut self, message: Inbound, now_ms: u64) -> Result<(), Error> {
-        let Environment { directory, io, .. } = &self.environment;
+        let Environment { directory, io, .. } = &*self.environment;
         let group = self.queue.group;
         let stays_down = matches!(self.state, State::Stopped(None));
         match message {
@@ -309,7 +356,7 @@ impl SupervisedReplica {
                 self.crashes.clear();
                 self.stop(true);
             }
-            Inbound::LeaderQuery(from) | Inbound::Batch { from, .. } if stays_down => {
+            Inbound::LeaderQuery { from, .. } | Inbound::Batch { from, .. } if stays_down => {
                 directory.announce_crash(group, false, Some(from));
             }
             Inbound::Resync(request) if stays_down => directory.announce_crash(group, false, Some(request.node)),

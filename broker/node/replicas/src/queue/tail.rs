@@ -30,6 +30,10 @@ struct Sampler {
 }
 
 impl Tail {
+    pub(super) fn is_sampling(&self, now_ms: u64) -> bool {
+        self.0.as_ref().is_some_and(|sampler| now_ms <= sampler.expires_ms)
+    }
+
     /// Samples the publishes in `batches`, if the queue is being tailed.
     pub(super) fn sample(&mut self, batches: &[u8], now_ms: u64) {
         let Some(sampler) = &mut self.0 else { return };

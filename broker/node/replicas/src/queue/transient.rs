@@ -104,7 +104,7 @@ impl TransientQueue {
         let outbox = Outbox::new(queue.group, directory.clone());
         let dead_letters = DeadLetterPublisher::new(queue.clone(), directory.clone(), metadata.view().clone());
         let reporter = Reporter::new(directory.statistics().clone());
-        reporter.created(&queue);
+        directory.statistics().queue_created(&queue);
         Self {
             inbox: kind.fan_out.map(|new| new(queue.clone(), directory.clone(), metadata.clone())),
             queue,
@@ -185,13 +185,14 @@ impl TransientQueue {
                 self.dead_letters.stop();
                 self.reporter.hurry();
                 self.report(now_ms);
-                self.reporter.deleted(&self.queue);
+                self.directory.statistics().queue_deleted(&self.queue);
                 return;
             }
             // These messages only concern replicated queues.
             Inbound::Group(_)
             | Inbound::Raft { .. }
-            | Inbound::LeaderQuery(_)
+            | Inbound::LeaderQuery { .. }
+            | Inbound::Compare(..)
             | Inbound::Placed(_)
             | Inbound::ReplicaQuery(_)
             | Inbound::ReplicaStatus { .. }
@@ -368,7 +369,7 @@ impl TransientQueue {
                 head_timestamp: self.head_timestamp.refresh(head, |at| self.entries.try_payload(at)),
                 ..QueueReport::default()
             };
-            replica.messages.deliver = self.outbox.stream_deliveries();
+            replica.messages.deliver = self.outbox.stream_deliveries;
             replica.gauges.memory = size_of::<Self>() as u64 + self.entries.memory() as u64;
             report(&*self.machine, replica)
         });

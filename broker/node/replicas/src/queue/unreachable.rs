@@ -46,6 +46,11 @@ impl UnreachableNodes {
         }
     }
 
+    /// Counts the nodes as reported about which there is nothing to report.
+    pub(super) fn waive(&mut self, is_needless: impl Fn(NodeId) -> bool) {
+        self.nodes.iter_mut().for_each(|(node, unreachable)| unreachable.is_reported |= is_needless(*node));
+    }
+
     /// When [`UnreachableNodes::timed_out`] next returns a node.
     pub(super) fn next_timeout_ms(&self, timeout_ms: u64) -> Option<u64> {
         let unreported = self.nodes.values().filter(|unreachable| !unreachable.is_reported);

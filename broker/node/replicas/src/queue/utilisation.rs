@@ -19,6 +19,11 @@ impl Utilisation {
         Self { share: 1.0, since_ms: now_ms, has_waiting_messages: false }
     }
 
+    /// The average after a long time without a change.
+    pub(super) fn settled(has_waiting_messages: bool) -> Self {
+        Self { share: f64::from(!has_waiting_messages), since_ms: 0, has_waiting_messages }
+    }
+
     /// Records whether messages wait for a consumer now. Cheap if nothing has changed.
     #[inline]
     pub(super) fn note(&mut self, has_waiting_messages: bool, now_ms: u64) {

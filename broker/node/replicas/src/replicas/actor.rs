@@ -2,8 +2,10 @@
 //! timer and clock, and the threads that queue and exchange actors run on.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use actix::dev::channel;
 use actix::prelude::*;
 use futures_util::future::join_all;
 use rustc_hash::FxHashMap;
@@ -26,11 +28,16 @@ use super::exchange::ExchangeActor;
 use super::metadata::{
     Announcement, ExchangeStep, MetadataReplica, PeerEvent, Recovery, Rollout, Setup, TICK_MS, Updates,
 };
-use super::owner::{Owner, OwnerEvent, Start};
+use super::owner::{Owner, OwnerEvent};
+use super::sweep::actor::{self as sweep_actor, SweepActor};
+use super::sweep::{Pace, Sweep};
+use crate::queue::Kinds;
 use crate::queue::actor::QueueActor;
+use crate::queue::environment::{self, Dormancy, Start};
+use crate::queue::handle::SweepEvent;
+use crate::queue::supervisor::SupervisedReplica;
 use crate::queue::transient::actor::TransientActor;
 use crate::queue::transient::{Pool, TransientQueue};
-use crate::queue::{Kinds, supervisor};
 use crate::replicas::orphans::Orphans;
 
 const MAILBOX: usize = 4_096;
@@ -78,6 +85,9 @@ pub struct Environment {
     pub skipped_entries: Vec<u64>,
     /// Options of the queues' groups.
     pub queue_options: Options,
+    pub dormancy: Dormancy,
+    /// The thread of the sweep.
+    pub sweep_arbiter: ArbiterHandle,
     /// Where transient queues keep their messages.
     pub transient_pool: Pool,
     pub kinds: Kinds,
@@ -90,16 +100,18 @@ pub struct Environment {
 }
 
 /// Assigns actors to this node's threads, round-robin.
-#[derive(Clone)]
 struct Threads {
     arbiters: Vec<ArbiterHandle>,
-    next: usize,
+    next: AtomicUsize,
 }
 
 impl Threads {
-    fn next(&mut self) -> ArbiterHandle {
-        self.next += 1;
-        self.arbiters[self.next % self.arbiters.len()].clone()
+    fn new(arbiters: Vec<ArbiterHandle>) -> Self {
+        Self { arbiters, next: AtomicUsize::new(1) }
+    }
+
+    fn next(&self) -> &ArbiterHandle {
+        &self.arbiters[self.next.fetch_add(1, Ordering::Relaxed) % self.arbiters.len()]
     }
 }
 
@@ -108,35 +120,29 @@ struct Starter {
     threads: Threads,
     client: MetadataClient,
     directory: Arc<Directory>,
-    io: Io,
-    options: Options,
+    panics_on: Option<bytes::Bytes>,
     transient_pool: Arc<Pool>,
     kinds: Kinds,
 }
 
 impl Start for Starter {
-    fn start(&mut self, queue: Arc<Queue>, register: impl FnOnce(MailboxRef<Inbound>)) {
-        let arbiter = self.threads.next();
-        let (directory, client) = (self.directory.clone(), self.client.clone());
-        if queue.is_transient() {
-            let register = |actor: Addr<TransientActor>| register(Arc::new(actor.recipient()));
-            let (pool, panics_on) = (self.transient_pool.clone(), self.options.panics_on.clone());
-            let kind = self.kinds.of(&queue).expect("only a node's own protocols declare its inboxes");
-            let open = move |queue, now_ms| TransientQueue::new(queue, kind, directory, client, pool, now_ms);
-            return TransientActor::start(&arbiter, queue, open, panics_on, register);
-        }
-        let (io, options, kinds) = (self.io.clone(), self.options.clone(), self.kinds.clone());
-        let environment =
-            |mailbox| supervisor::Environment { directory, metadata: client, mailbox, io, options, kinds };
-        let register = |actor: Addr<QueueActor>| register(Arc::new(actor.recipient()));
-        QueueActor::start(&arbiter, queue, environment, register);
+    fn transient(&self, queue: Arc<Queue>, register: &mut dyn FnMut(MailboxRef<Inbound>)) {
+        let (directory, client, pool) = (self.directory.clone(), self.client.clone(), self.transient_pool.clone());
+        let kind = self.kinds.of(&queue).expect("only a node's own protocols declare its inboxes");
+        let open = move |queue, now_ms| TransientQueue::new(queue, kind, directory, client, pool, now_ms);
+        let register = |actor: Addr<TransientActor>| register(Arc::new(actor.recipient()));
+        TransientActor::start(self.threads.next(), queue, open, self.panics_on.clone(), register);
+    }
+
+    fn replica(&self, replica: SupervisedReplica) -> MailboxRef<Inbound> {
+        Arc::new(QueueActor::start(self.threads.next(), replica).recipient())
     }
 }
 
 /// The actor that runs this node's metadata replica and the owner of its queue replicas.
 pub struct ReplicasActor {
     metadata: MetadataReplica,
-    queues: Owner<Starter>,
+    queues: Owner,
     exchanges: FxHashMap<u64, Addr<ExchangeActor>>,
     threads: Threads,
     orphans: Orphans,
@@ -148,9 +154,11 @@ pub struct ReplicasActor {
 }
 
 impl ReplicasActor {
-    /// Opens the metadata replica and starts the actor on the caller's arbiter. Returns the actor's address and a
-    /// client for submitting metadata changes.
-    pub fn start_here(env: Environment) -> (Addr<Self>, MetadataClient) {
+    /// Opens the metadata replica and starts the actor on the caller's arbiter. Returns the actor's address, a
+    /// client for submitting metadata changes, and the sweep's mailbox.
+    pub fn start_here(env: Environment) -> (Addr<Self>, MetadataClient, MailboxRef<SweepEvent>) {
+        let (sweep_tx, sweep_rx) = channel::channel(sweep_actor::MAILBOX);
+        let sweep: MailboxRef<SweepEvent> = Arc::new(Addr::<SweepActor>::new(sweep_tx).recipient());
         let mut client = None;
         let address = Self::create(|ctx| {
             ctx.set_mailbox_capacity(MAILBOX);
@@ -185,22 +193,34 @@ impl ReplicasActor {
                 Err(error) => fatal::stop_group(&error),
             };
             let node_incarnation = env.announce.process;
-            let threads = Threads { arbiters: env.arbiters, next: 0 };
             let starter = Starter {
-                threads: threads.clone(),
+                threads: Threads::new(env.arbiters.clone()),
                 client: handle.clone(),
                 directory: env.directory.clone(),
-                io: env.io.clone(),
-                options: env.queue_options,
+                panics_on: env.queue_options.panics_on.clone(),
                 transient_pool: Arc::new(env.transient_pool),
-                kinds: env.kinds,
+                kinds: env.kinds.clone(),
             };
+            let queues = Arc::new(environment::Environment {
+                directory: env.directory.clone(),
+                metadata: handle.clone(),
+                io: env.io,
+                options: env.queue_options,
+                kinds: env.kinds,
+                dormancy: env.dormancy,
+                reads_head_messages: true,
+                start: Box::new(starter),
+                sweep: sweep.clone(),
+                awake: AtomicUsize::new(0),
+            });
+            let sweeper = SweepActor::new(Sweep::new(queues.clone(), Pace::default()));
+            env.sweep_arbiter.spawn_fn(move || drop(Context::with_receiver(sweep_rx).run(sweeper)));
             let notices = Arc::new(ctx.address().recipient());
             Self {
                 metadata,
-                queues: Owner::new(node_incarnation, starter, env.directory.clone(), env.view, env.io, notices),
+                queues: Owner::new(queues, notices),
                 exchanges: FxHashMap::default(),
-                threads,
+                threads: Threads::new(env.arbiters),
                 orphans: Orphans::new(node_incarnation),
                 client: handle,
                 directory: env.directory,
@@ -210,7 +230,7 @@ impl ReplicasActor {
             }
         });
         let client = client.expect("the actor's constructor has run");
-        (address, client)
+        (address, client, sweep)
     }
 
     fn drive(&mut self, ctx: &mut Context<Self>) {
@@ -265,7 +285,7 @@ impl ReplicasActor {
 
     fn start_exchange(&mut self, exchange: Arc<Exchange>) {
         let id = exchange.id;
-        let actor = ExchangeActor::start(&self.threads.next(), exchange);
+        let actor = ExchangeActor::start(self.threads.next(), exchange);
         self.exchanges.insert(id, actor);
     }
 

@@ -468,10 +468,7 @@ impl MetadataReplica {
             self.setup.directory.caught_up();
         }
         for drained in std::mem::take(&mut self.drains) {
-            for mailbox in self.setup.directory.mailboxes() {
-                // The mailbox bound can be ignored: one message each time a node starts or stops draining.
-                mailbox.force_send(Inbound::DrainChanged(drained));
-            }
+            self.setup.directory.running().tell(|| Inbound::DrainChanged(drained));
         }
         let (topology, others) =
             std::mem::take(&mut self.answers).into_iter().partition(|(.., is_topology)| *is_topology);
@@ -619,12 +616,8 @@ impl MetadataReplica {
 
     fn incarnation_ended(&self, node_incarnation: NodeIncarnation) {
         self.setup.directory.marked_down(node_incarnation.node, node_incarnation.incarnation);
-        for mailbox in self.setup.directory.mailboxes() {
-            mailbox.force_send(Inbound::IncarnationEnded {
-                node: node_incarnation.node,
-                incarnation: node_incarnation.incarnation,
-            });
-        }
+        let NodeIncarnation { node, incarnation } = node_incarnation;
+        self.setup.directory.running().tell(|| Inbound::IncarnationEnded { node, incarnation });
     }
 
     /// After a snapshot install, handles the differences between the published and the restored catalog as if they had
@@ -740,6 +733,7 @@ impl MetadataReplica {
         match message {
             Inbound::Group(event) => self.shell.handle(event),
             Inbound::Raft { bytes, .. } => self.shell.handle(Event::Message(bytes)),
+            Inbound::PeerLinkReset(node) => self.shell.handle(Event::PeerLinkReset(node)),
             Inbound::NodeLeaving(node) => drop(self.leaving.insert(node, 0)),
             Inbound::Batch { bytes, .. } => {
                 if self.role == Role::Leader {
@@ -765,9 +759,9 @@ impl MetadataReplica {
             | Inbound::Backup { .. }
             | Inbound::Resync(_)
             | Inbound::IncarnationEnded { .. }
-            | Inbound::PeerLinkReset(_)
             | Inbound::PeerLinkWritable(_)
-            | Inbound::LeaderQuery(_)
+            | Inbound::LeaderQuery { .. }
+            | Inbound::Compare(..)
             | Inbound::Configured(_)
             | Inbound::Placed(_)
             | Inbound::ReplicaQuery(_)

@@ -6,23 +6,16 @@ use std::sync::Arc;
 
 use actix::Message;
 use warren_cluster::GroupId;
-use warren_cluster::group::shell::Io;
 use warren_cluster::log::writer::Persisted;
-use warren_directory::directory::{Directory, Inbound};
+use warren_directory::directory::Inbound;
 use warren_directory::mailbox::MailboxRef;
-use warren_machines::metadata::{NodeIncarnation, Queue, View};
+use warren_machines::metadata::{NodeIncarnation, Queue};
 use warren_proto::node::{ReplicaStatus, node_message::Kind};
 
 use super::metadata::Decision;
 use super::{Effect, Event, Replicas, Stored};
-
-/// Starts the actors of queues: on this node's threads, or in a simulation.
-pub trait Start {
-    /// Starts the actor. Its mailbox is passed to `register` first, because the log writer may acknowledge the actor's
-    /// first write before this returns. If that acknowledgement were lost, a group with a single replica would wait
-    /// forever.
-    fn start(&mut self, queue: Arc<Queue>, register: impl FnOnce(MailboxRef<Inbound>));
-}
+use crate::queue::environment::Environment;
+use crate::queue::handle::Handle;
 
 /// What other threads report about replicas.
 #[derive(Clone, Debug, Message)]
@@ -43,34 +36,17 @@ impl Persisted for Retired {
 }
 
 /// The shell of [`Replicas`]: starts and notifies queue actors, and deletes the data of removed replicas.
-pub struct Owner<S> {
+pub struct Owner {
     replicas: Replicas,
-    starts: S,
-    directory: Arc<Directory>,
-    view: View,
-    io: Io,
+    environment: Arc<Environment>,
     retired: Arc<dyn Persisted>,
 }
 
-impl<S: Start> Owner<S> {
-    /// Creates the owner for the incarnation `node_incarnation`. The caller must pass messages from `notices` to
-    /// [`Owner::notice`].
-    pub fn new(
-        node_incarnation: NodeIncarnation,
-        starts: S,
-        directory: Arc<Directory>,
-        view: View,
-        io: Io,
-        notices: MailboxRef<OwnerEvent>,
-    ) -> Self {
-        Self {
-            replicas: Replicas::new(node_incarnation),
-            starts,
-            directory,
-            view,
-            io,
-            retired: Arc::new(Retired(notices)),
-        }
+impl Owner {
+    /// The caller must pass messages from `notices` to [`Owner::notice`].
+    pub fn new(environment: Arc<Environment>, notices: MailboxRef<OwnerEvent>) -> Self {
+        let own = NodeIncarnation { node: environment.io.node, incarnation: environment.io.incarnation };
+        Self { replicas: Replicas::new(own), environment, retired: Arc::new(Retired(notices)) }
     }
 
     /// Read access to the core.
@@ -92,10 +68,18 @@ impl<S: Start> Owner<S> {
             let event = match decision {
                 // A queue that is declared and deleted in the same rollout never starts.
                 Decision::Placed(queue) | Decision::Configured(queue) if deleted.contains(&queue.group) => continue,
-                Decision::Placed(queue) => Event::Placed { stored: self.stored(&queue), queue },
+                Decision::Placed(queue) => {
+                    let directory = &self.environment.directory;
+                    // Until this node is up to date, it applies declarations again.
+                    let is_new = queue.placement_epoch() == 0 && self.replicas.state(queue.group).is_none();
+                    if is_new && directory.is_up_to_date() && queue.first_leader() == Some(directory.node()) {
+                        directory.statistics().queue_created(&queue);
+                    }
+                    Event::Placed { stored: self.stored(&queue), queue }
+                }
                 Decision::Configured(queue) => {
                     if queue.is_ended() {
-                        self.directory.queue_ended(queue.group);
+                        self.environment.directory.queue_ended(queue.group);
                     }
                     Event::Configured(queue)
                 }
@@ -128,41 +112,42 @@ impl<S: Start> Owner<S> {
     fn perform(&mut self, effect: Effect) -> Option<Event> {
         // The mailbox bound can be ignored: one message per metadata decision, and those depend on operators and nodes,
         // not on client traffic.
+        let Environment { directory, io, .. } = &*self.environment;
         match effect {
-            Effect::Start(queue) => {
+            Effect::Start(queue) if queue.is_transient() => {
                 let group = queue.group;
-                let directory = &self.directory;
-                self.starts.start(queue, |mailbox| directory.register(group, mailbox));
+                self.environment.start.transient(queue, &mut |mailbox| directory.register(group, mailbox));
             }
-            Effect::Place(queue) => self.directory.deliver_always(queue.group, Inbound::Placed(queue)),
-            Effect::Configure(queue) => self.directory.deliver_always(queue.group, Inbound::Configured(queue)),
+            Effect::Start(queue) => Handle::register(queue, &self.environment),
+            Effect::Place(queue) => directory.deliver_always(queue.group, Inbound::Placed(queue)),
+            Effect::Configure(queue) => directory.deliver_always(queue.group, Inbound::Configured(queue)),
             Effect::Retire(group) => {
-                if let Some(mailbox) = self.directory.replica_removed(group) {
+                if let Some(mailbox) = directory.replica_removed(group) {
                     mailbox.force_send(Inbound::Retire(self.retired.clone()));
                 }
             }
             Effect::RetireStored(group) => {
-                if let Err(error) = self.io.retire_stored(group, self.retired.clone()) {
+                if let Err(error) = io.retire_stored(group, self.retired.clone()) {
                     tracing::warn!(group, %error, "the remaining state of a removed replica cannot be read");
                     return Some(Event::Retired(group));
                 }
             }
             Effect::Delete(group) => {
-                if let Some(mailbox) = self.directory.queue_gone(group) {
+                if let Some(mailbox) = directory.queue_gone(group) {
                     mailbox.force_send(Inbound::Stop { delete: true });
                 }
             }
             Effect::DeleteStored(group) => {
                 // Avoids a needless write: most deleted queues never had a replica on this node.
-                if self.io.is_stored(group).unwrap_or(true) {
-                    self.io.delete_stored(group);
+                if io.is_stored(group).unwrap_or(true) {
+                    io.delete_stored(group);
                 }
             }
             Effect::AnnounceAbandoned(queue) => {
-                let others = queue.replicas().iter().filter(|other| **other != self.io.node);
+                let others = queue.replicas().iter().filter(|other| **other != io.node);
                 for other in others {
                     let group = queue.group;
-                    self.directory.tell(*other, Kind::ReplicaStatus(ReplicaStatus { group, placement_epoch: 0 }));
+                    directory.tell(*other, Kind::ReplicaStatus(ReplicaStatus { group, placement_epoch: 0 }));
                 }
             }
         }
@@ -174,13 +159,13 @@ impl<S: Start> Owner<S> {
             return None;
         }
         // A read error is ignored here. It is reported when the replica is opened.
-        let state = self.io.stored(queue.group).ok().flatten()?;
+        let state = self.environment.io.stored(queue.group).ok().flatten()?;
         Some(Stored { placement_epoch: state.placement_epoch, recovery_epoch: state.recovery_epoch })
     }
 
     fn groups(&self) -> Vec<(GroupId, Option<Arc<Queue>>)> {
-        let groups = self.io.stored_groups().unwrap_or_default();
+        let groups = self.environment.io.stored_groups().unwrap_or_default();
         let queues = groups.into_iter().filter(|group| *group != warren_machines::metadata::GROUP);
-        queues.map(|group| (group, self.view.queue_by_group(group))).collect()
+        queues.map(|group| (group, self.environment.metadata.view().queue_by_group(group))).collect()
     }
 }

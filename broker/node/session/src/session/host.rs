@@ -142,9 +142,7 @@ impl Host {
                 return None;
             }
             Effect::EndSession(groups) => {
-                for group in groups {
-                    directory.end_session_in(group, self.id);
-                }
+                directory.end_session(groups, self.id);
                 return None;
             }
         })

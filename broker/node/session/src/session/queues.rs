@@ -1,13 +1,13 @@
 //! The queues that a session uses: a [`QueueClient`] for each, which of them have something to send, totals over all, and
 //! the way to their leaders.
 
-use std::collections::VecDeque;
+use std::collections::{VecDeque, hash_map};
 use std::sync::Arc;
 
 use bytes::Bytes;
 use rustc_hash::FxHashMap;
 use warren_directory::budget::HeldMemory;
-use warren_directory::directory::{Directory, Leader, NotSent, SessionEvent};
+use warren_directory::directory::{Directory, FANOUT_WIDTH, Leader, NotSent, SessionEvent};
 use warren_machines::client::{QueueClient, QueueNotice, Share};
 use warren_machines::metadata::View;
 use warren_proto::queue::Resync;
@@ -66,8 +66,70 @@ impl OutputBacklog {
     }
 }
 
+/// A queue that has not answered for this long leaves the [`Window`].
+const STALLED_MS: u64 = 1_000;
+
+/// Limits the number of queues that work for one session at a time to [`FANOUT_WIDTH`]. The others are served in turn.
+#[derive(Default)]
+struct Window {
+    len: usize,
+    line: VecDeque<u64>,
+}
+
+/// A queue's place in the [`Window`].
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Place {
+    Outside,
+    InLine,
+    /// Until the queue has applied more than `applied`.
+    Inside {
+        applied: u64,
+        since_ms: u64,
+    },
+    /// The same for a queue that may be down. It must not keep the others waiting.
+    Stalled {
+        applied: u64,
+    },
+}
+
+impl Window {
+    /// Moves a queue on. Returns whether its batches may be sent.
+    fn admits(&mut self, entry: &mut Entry, now_ms: u64) -> bool {
+        let client = &entry.client;
+        let next = match entry.place {
+            Place::Inside { applied, .. } | Place::Stalled { applied }
+                if client.applied() > applied || client.unapplied_bytes() == 0 =>
+            {
+                Place::Outside
+            }
+            Place::Inside { applied, since_ms } if now_ms >= since_ms + STALLED_MS => Place::Stalled { applied },
+            same => same,
+        };
+        self.put(entry, next);
+        if entry.place == Place::Outside && entry.client.has_unsent() {
+            if self.len < FANOUT_WIDTH && self.line.is_empty() {
+                self.enter(entry, now_ms);
+            } else {
+                self.line.push_back(entry.client.group());
+                entry.place = Place::InLine;
+            }
+        }
+        entry.place != Place::InLine
+    }
+
+    fn enter(&mut self, entry: &mut Entry, since_ms: u64) {
+        self.put(entry, Place::Inside { applied: entry.client.applied(), since_ms });
+    }
+
+    fn put(&mut self, entry: &mut Entry, place: Place) {
+        let count = |place| usize::from(matches!(place, Place::Inside { .. }));
+        self.len = self.len + count(place) - count(std::mem::replace(&mut entry.place, place));
+    }
+}
+
 struct Entry {
     client: QueueClient,
+    place: Place,
     /// The queue client may have something to send, and its group id is in [`Queues::dirty`].
     dirty: bool,
     /// This queue client's part of the totals in [`Queues`].
@@ -95,6 +157,7 @@ pub struct Queues {
     /// The client of each queue, by group id. Boxed, because most sessions fill few of the table's slots.
     entries: FxHashMap<u64, Box<Entry>>,
     dirty: Vec<u64>,
+    window: Window,
     /// A batch could not be sent because its peer link or mailbox was full.
     has_unsent: bool,
     /// Streams whose consumers get no credit until the client has read more of its output.
@@ -140,6 +203,7 @@ impl Queues {
         let entry = self.entries.entry(group).or_insert_with(|| {
             Box::new(Entry {
                 client: QueueClient::new(session, group),
+                place: Place::Outside,
                 dirty: false,
                 counted: Counted::default(),
                 was_sent: false,
@@ -167,9 +231,14 @@ impl Queues {
 
     /// Removes a deleted queue. `out` gets the outcome of everything that waited for it.
     pub fn remove(&mut self, group: u64, out: &mut Vec<QueueNotice>) {
-        if let Some(entry) = self.entries.remove(&group) {
+        self.end(group, false, out);
+    }
+
+    fn end(&mut self, group: u64, has_crashed: bool, out: &mut Vec<QueueNotice>) {
+        if let Some(mut entry) = self.entries.remove(&group) {
+            self.window.put(&mut entry, Place::Outside);
             self.count(entry.counted, Counted::default());
-            entry.client.end(false, out);
+            entry.client.end(has_crashed, out);
         }
     }
 
@@ -180,10 +249,7 @@ impl Queues {
         match self.entries.get(&group) {
             Some(entry) if entry.was_sent => entry.client.is_in_use(),
             Some(_) => {
-                if let Some(entry) = self.entries.remove(&group) {
-                    self.count(entry.counted, Counted::default());
-                    entry.client.end(true, out);
-                }
+                self.end(group, true, out);
                 false
             }
             None => false,
@@ -194,8 +260,10 @@ impl Queues {
         self.entries.get(&group)?.leader
     }
 
+    /// All queues. Those with consumers or unanswered commands come first.
     pub(crate) fn groups(&self) -> impl Iterator<Item = u64> {
-        self.entries.keys().copied()
+        let part = |is_in_use| self.entries.iter().filter(move |(_, entry)| entry.client.is_in_use() == is_in_use);
+        part(true).chain(part(false)).map(|(group, _)| *group)
     }
 
     /// Number of bytes sent to queues that have not applied them yet.
@@ -279,6 +347,15 @@ impl Queues {
     pub fn flush(&mut self, unwritten: OutputBacklog, now_ms: u64, sender: &mut impl BatchSender) {
         self.has_unsent = false;
         self.flush_dirty(unwritten, now_ms, sender);
+        while self.window.len < FANOUT_WIDTH
+            && let Some(group) = self.window.line.pop_front()
+        {
+            if let Some(entry) = self.entries.get_mut(&group).filter(|entry| entry.place == Place::InLine) {
+                self.window.enter(entry, now_ms);
+                self.client(group);
+                self.flush_dirty(unwritten, now_ms, sender);
+            }
+        }
         let is_fetching = |entry: &Entry| entry.client.is_fetching(now_ms);
         self.fetching.take_if(|group| !self.entries.get(group).is_some_and(|entry| is_fetching(entry)));
         self.awaits_node &= unwritten.is_node_full;
@@ -316,9 +393,10 @@ impl Queues {
                 continue;
             };
             entry.dirty = false;
+            entry.client.seal(now_ms);
+            let is_admitted = self.window.admits(entry, now_ms);
             let client = &mut entry.client;
-            client.seal(now_ms);
-            while let Some(batch) = client.next_send() {
+            while is_admitted && let Some(batch) = client.next_send() {
                 let (len, (_, publishes)) = (batch.len(), record::peek(&batch));
                 if let Err(error) = sender.send(group, batch) {
                     client.not_sent(len);
@@ -368,6 +446,8 @@ impl Queues {
 
 /// Minimum time between two requests to the other nodes for unknown leaders.
 const ASK_MS: u64 = 250;
+/// That time doubles with each request for the same queue, up to this many times its length.
+const ASK_PAUSE_MAX: u64 = 8;
 
 /// The leaders of the queues that a session uses, as far as this node knows them.
 pub struct Leaders {
@@ -379,22 +459,24 @@ pub struct Leaders {
     known: FxHashMap<u64, Leader>,
     /// Queues that were deleted before the session watched them. The directory does not report those.
     gone: Vec<u64>,
-    /// Whether this turn may ask the other nodes for the leaders of queues.
-    may_ask: bool,
-    asked_ms: u64,
+    /// For each queue whose leader is missed: the round in which to ask for it again, and the pause after that.
+    missed: FxHashMap<u64, (u64, u64)>,
+    /// A round lasts [`ASK_MS`], or until the next tick.
+    round: u64,
+    round_ms: u64,
 }
 
 impl Leaders {
     /// Starts with no known leaders. A queue's leader is looked up when a batch is sent to the queue.
     pub fn new(directory: Arc<Directory>, view: View, session: SessionId) -> Self {
-        Self { directory, view, session, known: FxHashMap::default(), gone: Vec::new(), may_ask: false, asked_ms: 0 }
+        let (known, missed) = Default::default();
+        Self { directory, view, session, known, gone: Vec::new(), missed, round: 0, round_ms: 0 }
     }
 
     /// To be called regularly: allows asking other nodes for unknown leaders again.
     pub fn on_tick(&mut self, now_ms: u64) {
-        if now_ms >= self.asked_ms + ASK_MS {
-            self.may_ask = true;
-            self.asked_ms = now_ms;
+        if now_ms >= self.round_ms + ASK_MS {
+            (self.round, self.round_ms) = (self.round + 1, now_ms);
         }
     }
 
@@ -410,28 +492,31 @@ impl Leaders {
     /// Records that a queue has a new leader, or none.
     pub fn moved(&mut self, group: u64, leader: Leader) {
         self.known.insert(group, leader);
+        self.missed.remove(&group);
     }
 
     /// Forgets the leader of a deleted queue.
     pub fn forget(&mut self, group: u64) {
         self.known.remove(&group);
+        self.missed.remove(&group);
     }
 
     /// Ends a turn. Returns the queues that were found to be deleted.
     pub fn end_turn(&mut self) -> Vec<u64> {
-        self.may_ask = false;
         let gone = std::mem::take(&mut self.gone);
         for group in &gone {
-            self.known.remove(group);
+            self.forget(*group);
             self.directory.unwatch(*group, self.session);
         }
         gone
     }
 
     fn leader(&mut self, group: u64) -> &Leader {
-        let Self { directory, view, gone, session, .. } = self;
+        let Self { directory, view, gone, session, missed, round, .. } = self;
         self.known.entry(group).or_insert_with(|| {
             let leader = directory.watch(group, *session);
+            // The directory has asked.
+            missed.extend(matches!(leader, Leader::Unknown).then_some((group, (*round + 1, 1))));
             if !view.catalog().has_queue(group) {
                 gone.push(group);
             }
@@ -442,13 +527,18 @@ impl Leaders {
 
 impl BatchSender for Leaders {
     fn send(&mut self, group: u64, batch: Bytes) -> Result<(), NotSent> {
-        let may_ask = self.may_ask;
         let directory = Arc::clone(&self.directory);
         let leader = self.leader(group);
-        if matches!(leader, Leader::Unknown) && !may_ask {
-            return Err(NotSent::NoLeader);
+        if !matches!(leader, Leader::Unknown) {
+            return directory.send(group, leader, batch);
         }
-        directory.send(group, leader, batch)
+        // A dormant queue elects a leader only when it is asked for one.
+        let (due, pause) = self.missed.entry(group).or_insert((0, 1));
+        if *due <= self.round {
+            (*due, *pause) = (self.round + *pause, ASK_PAUSE_MAX.min(2 * *pause));
+            directory.ask(group, false);
+        }
+        Err(NotSent::NoLeader)
     }
 
     fn leader_node(&self, group: u64) -> Option<u64> {
@@ -460,12 +550,16 @@ impl BatchSender for Leaders {
     }
 
     fn resync(&mut self, group: u64, request: Resync) {
-        let may_ask = self.may_ask;
         let directory = Arc::clone(&self.directory);
-        match self.leader(group) {
-            // A session that only consumes sends no batches, so nothing else would look for the leader.
-            Leader::Unknown if may_ask => directory.ask(group),
-            leader => directory.resync(group, leader, request),
+        let leader = self.leader(group);
+        if !matches!(leader, Leader::Unknown) {
+            return directory.resync(group, leader, request);
+        }
+        // A session that only consumes sends no batches, so nothing else would look for the leader. It waits until the
+        // request is repeated, because a queue that is awake announces its next leader.
+        match self.missed.entry(group) {
+            hash_map::Entry::Occupied(_) => directory.ask(group, true),
+            hash_map::Entry::Vacant(first) => _ = first.insert((0, 1)),
         }
     }
 }

@@ -7,7 +7,7 @@ use warren_model::message::timestamp;
 
 use super::super::dead_letters::MessageSource as _;
 use super::super::readers::StreamLog as _;
-use super::super::report::{HeadTimestamp, contents, describe, report};
+use super::super::report::{contents, describe, report};
 use super::{Log, QueueReplica};
 
 /// A replica that reaches a majority reports only after this long without a leader, so that an election costs no report.
@@ -36,9 +36,14 @@ impl QueueReplica {
         })
     }
 
-    /// Includes the head message's timestamp in reports, at the cost of at most one log read per report.
-    pub(crate) fn enable_head_timestamp(&mut self) {
-        self.head_timestamp = Some(HeadTimestamp::default());
+    /// Whether this replica is likely to have a leader soon, and has none.
+    pub(super) fn is_electing(&self, now_ms: u64) -> bool {
+        let core = self.shell.core();
+        self.role != Role::Leader
+            && core.leader().is_none_or(|leader| leader == self.io.node)
+            && core.reaches_majority()
+            && core.is_active()
+            && self.leaderless_since_ms.is_some_and(|since_ms| now_ms < since_ms + ELECTION_MS)
     }
 
     /// Takes the timestamp that the last report has lacked, because its entry may leave the cache before the next one.
@@ -68,7 +73,7 @@ impl QueueReplica {
                 raft: Some(self.shell.status()),
                 ..QueueReport::default()
             };
-            replica.messages.deliver = self.outbox.stream_deliveries();
+            replica.messages.deliver = self.outbox.stream_deliveries;
             replica.gauges.memory = (size_of::<Self>() + self.preview.as_ref().map_or(0, |preview| preview.memory()))
                 as u64
                 + core.cache().bytes;

@@ -41,6 +41,13 @@ impl Reclaim {
         }
     }
 
+    /// Reclaims now what was to be reclaimed later. A poll of the group must follow.
+    pub(super) fn hurry(&mut self, core: &mut GroupCore<AnyMachine>) {
+        if self.due.take().is_some() {
+            core.reclaim(is_mostly_garbage(core));
+        }
+    }
+
     /// Reclaims space if that is due. A poll of the group must follow.
     pub(super) fn wake(&mut self, core: &mut GroupCore<AnyMachine>, now_ms: u64) {
         if let Some((_, snapshot_index)) = self.due.take_if(|(due_ms, _)| *due_ms <= now_ms) {
@@ -52,7 +59,7 @@ impl Reclaim {
 
 /// Whether the uncompacted log is more than twice as large as the queue's messages and its snapshot. Then taking a
 /// snapshot costs less than it frees, and sending one to a replica that was away costs less than sending that log.
-fn is_mostly_garbage(core: &GroupCore<AnyMachine>) -> bool {
+pub(super) fn is_mostly_garbage(core: &GroupCore<AnyMachine>) -> bool {
     // An estimate may miss one large entry among many small ones, so it does not show that the log is small.
     let tolerated = if core.has_retained_entries() { 0 } else { IDLE_LOG_BYTES_MAX };
     core.uncompacted_bytes() > tolerated + 2 * core.machine().log_bytes()

@@ -28,6 +28,7 @@
 # WARREN_HTTPS_BASE (WARREN_METRICS_BASE + 10): the same for the HTTP API with TLS, which is there if WARREN_TLS_BASE is set.
 # WARREN_MQTTS_BASE (8883, or WARREN_MQTT_BASE + 10), WARREN_WSS_BASE (WARREN_HTTPS_BASE + 10): likewise for MQTT.
 # WARREN_DRILL_RATE (3000; with MQTT 450): a drill's messages per second.
+# WARREN_DRILL_IDLE (0): how many idle durable queues a drill declares first, in the virtual host `idle`. They stay.
 # A cluster remembers the ports and zones that it was given.
 set -euo pipefail
 
@@ -73,6 +74,7 @@ STOP_S=30
 # A drill keeps a record of each message in memory, so its length and its rate, in messages per second, are limited.
 DRILL_S_MAX=3600
 DRILL_RATE=${WARREN_DRILL_RATE:-3000}
+DRILL_IDLE=${WARREN_DRILL_IDLE:-0}
 # A subscriber has only ten deliveries unfinished, and each waits for two commits.
 DRILL_MQTT_RATE=${WARREN_DRILL_RATE:-450}
 
@@ -403,6 +405,15 @@ check() {
     --publishers 9 --consumers 9 --size 256 --queue-prefix "drill-$$" --delete "$@"
 }
 
+declare_idle() {
+  [[ $DRILL_IDLE =~ ^[1-9][0-9]{0,6}$ ]] || die "WARREN_DRILL_IDLE=$DRILL_IDLE is no number of queues"
+  say "Declaring $DRILL_IDLE idle queues."
+  printf '{"vhosts": [{"name": "idle"}], "queues": [%s]}' \
+    "$(seq -s , -f '{"vhost": "idle", "name": "idle-%.0f", "durable": true}' "$DRILL_IDLE")" >"$DIR/idle.json"
+  "$TOP/deploy/cluster.sh" ctl -q -t 600 import_definitions "$DIR/idle.json" || die "The idle queues were not declared"
+  rm "$DIR/idle.json"
+}
+
 # Each node is killed and frozen in turn, one at a time.
 drill() {
   local seconds=$1 scheme=$2 n pid turn arguments=(--queues 3 --rate "$DRILL_RATE") what='3 durable queues'
@@ -415,6 +426,7 @@ drill() {
   for n in "${NODES[@]}"; do
     if ! pid=$(pid_of "$n") || is_frozen "$pid"; then die "A drill begins with all nodes at work: $0 start $n"; fi
   done
+  [ "$DRILL_IDLE" = 0 ] || declare_idle
   if [ "$seconds" = growth ]; then
     if [ "$SIZE" -ne 1 ] || [ "$ZONES" != 3 ]; then
       die "This drill begins with a new cluster: WARREN_NODES=1 WARREN_ZONES=3 $0 up"

@@ -44,7 +44,7 @@ SUITES=("${QUICK[@]}" "${LONG[@]}" clients strict image logins mqtt oracle migra
 WAITING=(chaos hostile durability operations interop)
 ALONE=(strict image)
 # The modules of tests/durability that make the suite `durability`. All others are `operations`.
-DURABILITY=(amqp10 broadcasts consumers dead_letters delays drill kills liveness members minority mqtt nodes streams transactions)
+DURABILITY=(amqp10 broadcasts consumers dead_letters delays dormancy drill kills liveness members minority mqtt nodes streams transactions)
 export PROPTEST_RNG_SEED=${PROPTEST_RNG_SEED:-1}
 
 [ "${1:-}" != fresh ] || exec "$TOP/tests/install/fresh.sh" "${@:2}"

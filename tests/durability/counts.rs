@@ -30,7 +30,7 @@ pub(crate) fn start() -> Cluster {
 }
 
 /// An address of a node that never joins.
-fn metrics_address(cluster: &Cluster, node: usize) -> String {
+pub(crate) fn metrics_address(cluster: &Cluster, node: usize) -> String {
     [Cluster::address, Cluster::tls_address, Cluster::mqtt_address][node](cluster, NODES)
 }
 

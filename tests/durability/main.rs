@@ -20,6 +20,7 @@ mod dead_letters;
 mod defaults;
 mod delays;
 mod diagnostics;
+mod dormancy;
 mod drill;
 mod features;
 mod http_logins;

@@ -10,6 +10,7 @@
 //! SIMULATION_FEATURES=1 SIMULATION_SEEDS=500 ...      # every seed runs the feature workload
 //! SIMULATION_LEASES=1 SIMULATION_SEEDS=500 ...        # every seed binds a queue while a node is away
 //! SIMULATION_REDUNDANCY=1 SIMULATION_SEEDS=500 ...    # every seed grows a cluster, or cuts a node off
+//! SIMULATION_DORMANCY=1 SIMULATION_SEEDS=500 ...      # every seed counts what idle queues cost a failover
 //! SIMULATION_MARKS=1 SIMULATION_SEEDS=500 ...         # prints the marks that each seed reaches
 //! SIMULATION_TRACE=info SIMULATION_SEED=17 ...        # with node logs
 //! SIMULATION_MISTAKE=HidesLoss SIMULATION_SEED=17 ... # with a bug from `mutation.rs`
@@ -170,6 +171,7 @@ fn random_seeds_violate_no_invariant() {
         sum.shrunk,
         sum.bridge_starts,
         sum.foreign_stores,
+        sum.wake_ups,
     ];
     let is_partial = done < 100
         || [
@@ -178,6 +180,7 @@ fn random_seeds_violate_no_invariant() {
             "SIMULATION_FEATURES",
             "SIMULATION_LEASES",
             "SIMULATION_REDUNDANCY",
+            "SIMULATION_DORMANCY",
         ]
         .into_iter()
         .any(|name| number(name).is_some());

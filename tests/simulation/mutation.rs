@@ -47,7 +47,7 @@ pub(crate) enum Mutation {
     RenamesSessions,
     /// A peer link sometimes silently drops a queue's events for a session.
     LosesEvents,
-    /// A node that lost its disk claims to still have the old one.
+    /// A node that lost its disk claims to still have the old one, so its replicas wake with a vote.
     HidesLoss,
     /// A message body is corrupted before one node writes it to disk.
     FlipsBits,
@@ -333,6 +333,7 @@ impl Mutation {
         matches!(
             self,
             Self::AcksRejected
+                | Self::MissesDeadline
                 | Self::CommitsRollback
                 | Self::IgnoresConditions
                 | Self::DropsDeadLetters

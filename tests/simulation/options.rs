@@ -256,7 +256,11 @@ impl Options {
             panics_on: None,
             reclaim_after_ms: *Random::new(seed, 19).pick(&[300, 2_000, 5_000]),
             dormancy: Dormancy {
-                awake_max: *sleeping.pick(&[0, 0, 0, 1, 128]),
+                awake_max: *sleeping.pick(if mutation == Some(Mutation::HidesLoss) {
+                    &[0]
+                } else {
+                    &[0, 0, 0, 1, 128]
+                }),
                 patience_ms: *sleeping.pick(&[2_000, 30_000]),
                 idle_ms: *sleeping.pick(&[5, 50, 300, 1_000]),
             },

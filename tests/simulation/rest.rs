@@ -25,7 +25,10 @@ impl World {
         let Some(process) = &node.process else { return false };
         let holds = |group| {
             let state = node.store.memory().state(group).expect("a healthy store");
-            state.is_some_and(|state| !state.may_have_lost_log && state.unverified_end == 0)
+            // A dormant replica that was never used has stored nothing.
+            state.map_or(process.dormant.contains_key(&group), |state| {
+                !state.may_have_lost_log && state.unverified_end == 0
+            })
         };
         let waits = process.metadata.core().may_have_lost_log()
             || process
@@ -50,7 +53,9 @@ impl World {
             catalog.all_queues().filter(|queue| !queue.is_transient()).any(|queue| {
                 let is_whole = |node: &NodeId| {
                     let state = self.nodes[node].store.memory().state(queue.group).expect("a healthy store");
-                    state.is_some_and(|state| !state.may_have_lost_log && !state.removed)
+                    let is_unused =
+                        self.nodes[node].process.as_ref().is_some_and(|it| it.dormant.contains_key(&queue.group));
+                    state.map_or(is_unused, |state| !state.may_have_lost_log && !state.removed)
                 };
                 !queue.is_lost() && !queue.replicas().iter().all(is_whole)
             })
@@ -136,6 +141,9 @@ impl World {
                 let top = self.commit_of(group);
                 // A queue that nobody uses needs no leader.
                 let leads = if leads == 0 && self.is_dormant(group) { 1 } else { leads };
+                if self.is_dormant(group) && self.listings_of(group) != 1 {
+                    unrest += &format!("{} nodes report for the dormant group {group}; ", self.listings_of(group));
+                }
                 if leads != 1 {
                     let core = replica.core();
                     unrest += &format!(
@@ -270,6 +278,12 @@ impl World {
     /// Whether no replica of the group has an actor.
     pub(super) fn is_dormant(&self, group: u64) -> bool {
         self.nodes.values().flat_map(|node| &node.process).all(|process| !process.queues.contains_key(&group))
+    }
+
+    /// How many nodes count a dormant group in their statistics.
+    pub(super) fn listings_of(&self, group: u64) -> usize {
+        let handles = self.nodes.values().flat_map(|node| &node.process).flat_map(|process| process.sweep.handles());
+        handles.filter(|handle| handle.group() == group && handle.is_listed()).count()
     }
 
     pub(super) fn commit_of(&self, group: u64) -> u64 {

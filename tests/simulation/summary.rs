@@ -58,6 +58,8 @@ pub(crate) struct Summary {
     /// Whole backups, and how often one went on reading a queue from another leader.
     pub(crate) backups: u64,
     pub(crate) resumed_reads: u64,
+    /// Dormant replicas that were woken.
+    pub(crate) wake_ups: u64,
     /// The pumps that were started.
     pub(crate) bridge_starts: u64,
     pub(crate) routing: Coverage,
@@ -79,6 +81,7 @@ impl Summary {
         self.early += other.early;
         self.handovers += other.handovers;
         self.reads += other.reads;
+        self.wake_ups += other.wake_ups;
         self.crashes += other.crashes;
         self.panics += other.panics;
         self.lost_disks += other.lost_disks;

@@ -29,6 +29,7 @@ use super::wire::PeerLink;
 
 mod backup;
 mod bridges;
+mod dormancy;
 mod features;
 mod foreign;
 mod poison;
@@ -140,6 +141,10 @@ pub(crate) struct World {
     pub(crate) panics: Random,
     pub(crate) work: Random,
     pub(crate) runs: u64,
+    /// How many envelopes the nodes have sent.
+    envelopes: u64,
+    /// How often the replicas of each group have got an actor.
+    wake_ups: BTreeMap<GroupId, u64>,
     pub(crate) next_session: u64,
     pub(crate) healed: bool,
     /// The operator's current task.
@@ -190,6 +195,8 @@ impl World {
             panics: Random::new(seed, 18),
             work: Random::new(seed, 5),
             runs: 0,
+            envelopes: 0,
+            wake_ups: BTreeMap::new(),
             next_session: 0,
             task: Task::default(),
             looks: 0,
@@ -566,6 +573,12 @@ impl World {
         let Some(letter) = letter else { return };
         let letter = match (target, letter) {
             (Target::Session(key), Letter::Session(event)) => return self.turn(id, key, Turn::Event(event)),
+            (Target::Queue(group), letter @ Letter::Wake(_)) => {
+                *self.wake_ups.entry(group).or_default() += 1;
+                self.summary.wake_ups +=
+                    u64::from(self.nodes[&id].process.as_ref().is_some_and(|it| it.dormant.contains_key(&group)));
+                letter
+            }
             (_, letter) => letter,
         };
         let process = self.nodes.get_mut(&id).and_then(|node| node.process.as_mut());
@@ -742,6 +755,7 @@ impl World {
             self.at(at_us, Event::Ring(id, number, group));
         }
         sweep_us.into_iter().for_each(|at_us| self.at(at_us, Event::Tick(id, number, Target::Sweep)));
+        self.envelopes += out.len() as u64;
         for (to, envelope) in out {
             self.send(id, to, envelope);
         }

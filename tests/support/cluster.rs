@@ -264,6 +264,7 @@ impl Cluster {
         if let Ok(filter) = std::env::var("WARREN_TEST_LOG") {
             command.env("WARREN_LOG_FILTER", filter);
         }
+        command.envs(std::env::vars().filter(|(name, _)| name == "WARREN_LIMITS_IDLE_REPLICAS_MAX"));
         for (name, value) in &self.variables {
             command.env(name, value);
         }

@@ -371,10 +371,12 @@ impl Bridging<'_> {
         self.world.ready_nodes().into_iter().filter(|node| self.world.nodes[node].frozen_until_us <= self.world.now_us)
     }
 
-    /// A queue's ready and unacknowledged messages, if its most advanced replica leads.
+    /// A queue's ready and unacknowledged messages, if its most advanced replica leads or it is dormant.
     fn len(&self, queue: &str) -> Option<u64> {
         let group = self.world.catalog_of(self.awake().next()?).queue("/", queue)?.group;
-        let leads = |core: &warren_cluster::group::GroupCore<_>| core.role() == super::Role::Leader;
+        let leads = |core: &warren_cluster::group::GroupCore<_>| {
+            core.role() == super::Role::Leader || self.world.is_dormant(group)
+        };
         let cores = self.world.replicas(group).map(|replica| replica.core());
         let core = cores.max_by_key(|core| (core.status().applied, leads(core))).filter(|core| leads(core))?;
         let stats = core.machine().stats();

@@ -114,7 +114,7 @@ impl World {
         self.latest_catalog().queue("/", "idle-0").expect("it was declared").clone()
     }
 
-    fn metadata_leader(&self) -> Option<NodeId> {
+    pub(super) fn metadata_leader(&self) -> Option<NodeId> {
         let leads =
             |id: &NodeId| self.nodes[id].process.as_ref().is_some_and(|it| it.metadata.core().role() == Role::Leader);
         self.members.iter().copied().find(leads)

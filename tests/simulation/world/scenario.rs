@@ -45,6 +45,8 @@ pub(crate) enum Scenario {
     Growth,
     /// A node is cut off. Only its own clients may be interrupted, and it must close them before the others give them up.
     Isolation,
+    /// A node fails and returns among idle queues. They must not make that more work.
+    Dormancy,
 }
 
 impl Scenario {
@@ -58,6 +60,8 @@ impl Scenario {
             (None, drawn) if crate::number("SIMULATION_REDUNDANCY").is_some() => {
                 Some(if drawn % 2 == 0 { Self::Growth } else { Self::Isolation })
             }
+            (None, drawn) if drawn == 22 || crate::number("SIMULATION_DORMANCY").is_some() => Some(Self::Dormancy),
+            (Some(Mutation::NeverCompares), _) => Some(Self::Dormancy),
             (Some(Mutation::HidesZones | Mutation::NeverReconciles | Mutation::ForgetsWish), _) | (None, 20) => {
                 Some(Self::Growth)
             }
@@ -101,6 +105,7 @@ impl Scenario {
         options.reconciler.is_enabled = false;
         match self {
             Self::Growth => return super::redundancy::grow(options, seed, mutation, verbose),
+            Self::Dormancy => return super::dormancy::run(options, &drawn, seed, mutation, verbose),
             Self::Isolation => return super::redundancy::isolate(options, &drawn, seed, mutation, verbose),
             _ => {}
         }

@@ -385,10 +385,14 @@ impl Directory {
         }
     }
 
-    /// Whether this node leads the queue, as far as it knows.
+    /// Whether this node leads the queue, as far as it knows. If it has a replica and knows of no leader, it asks for one,
+    /// because a dormant queue would elect none.
     pub fn leads(&self, group: GroupId) -> bool {
-        let groups = self.groups();
-        groups.get(&group).is_some_and(|entry| entry.leader == Some(self.node))
+        let leader = self.groups().get(&group).map(|entry| entry.leader);
+        if leader == Some(None) {
+            self.ask(group, true);
+        }
+        leader == Some(Some(self.node))
     }
 
     /// The home node of a transient queue, which acts as its leader.

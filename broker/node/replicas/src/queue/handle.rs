@@ -279,7 +279,7 @@ impl Handle {
         drop(inner);
         let listing = record.wanted_listing(&queue, facts);
         if listing != record.listing {
-            let report = record.report(listing, &queue, environment);
+            let report = contain(|| record.report(listing, &queue, environment)).unwrap_or_default();
             // If the replica has been awake meanwhile, the sweep is about to look again.
             if let State::Dormant(now, _) = &mut self.lock().state
                 && now.digest(environment.io.node, &queue) == record.digest(environment.io.node, &queue)
@@ -358,7 +358,10 @@ impl Handle {
                 record.refresh(queue, facts);
                 let (record, queue) = (Dormant::clone(record), queue.clone());
                 drop(inner);
-                drop(answer.send(record.describe(&queue, environment, in_detail, facts)));
+                drop(
+                    contain(|| record.describe(&queue, environment, in_detail, facts))
+                        .map(|described| answer.send(described)),
+                );
             }
             State::Unopened { .. } if facts.reaches_majority(queue.replicas()) => {
                 let (group, node, role) = (self.group, environment.io.node, "opening".to_owned());

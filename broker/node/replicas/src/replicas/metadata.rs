@@ -62,6 +62,9 @@ const WAITING_MAX: usize = 65_536;
 /// How many of them are sent to the leader at a time. The others wait their turn, because repeating all requests of a
 /// burst would keep the leader from finishing any.
 const SENT_MAX: usize = 256;
+/// While so many entries are uncommitted, the leader collects changes for the next one. Each entry costs every node a copy of
+/// the paths that it changes in the catalog, and a barrier.
+const ENTRIES_AT_ONCE: u64 = 2;
 
 /// The node's services and settings that the replica needs.
 pub struct Setup {
@@ -369,7 +372,8 @@ impl MetadataReplica {
     /// passes anything else to the replica.
     pub fn drive(&mut self, now_ms: u64) -> Result<Option<Rollout>, Error> {
         self.send_requests();
-        if self.role == Role::Leader && !self.pending.is_empty() {
+        let is_due = self.shell.core().in_flight() < ENTRIES_AT_ONCE || self.pending.len() >= SENT_MAX;
+        if self.role == Role::Leader && !self.pending.is_empty() && is_due {
             match self.shell.propose(&self.pending, now_ms) {
                 Ok(()) => self.pending.clear(),
                 // The pending changes can be dropped: the requesting nodes retry them.
@@ -647,6 +651,10 @@ impl MetadataReplica {
 
     fn entered(&mut self, role: Role) {
         let was = std::mem::replace(&mut self.role, role);
+        if role != Role::Leader {
+            // The requesting nodes send them to the next leader.
+            self.pending.clear();
+        }
         if role != Role::Leader || was == Role::Leader {
             return;
         }

@@ -26,7 +26,11 @@ const PURE: [(&str, &str, &str); 7] = [
     ("protocols/amqp10", "channel codec connection management", ""),
     ("protocols/mqtt", "codec connection inbox/machine store", ""),
     ("services/bridge", "leases port pump", ""),
-    ("node/replicas", "replicas", "replicas/actor replicas/exchange replicas/metadata replicas/orphans replicas/owner"),
+    (
+        "node/replicas",
+        "replicas",
+        "replicas/actor replicas/exchange replicas/metadata replicas/orphans replicas/owner replicas/sweep/actor",
+    ),
     ("node/session", "session", "session/catch_up session/host"),
     ("../cluster", "group liveness", "group/shell"),
 ];

@@ -45,6 +45,12 @@ pub mod queue {
     }
 }
 
+/// Generated from `schema/group.proto`: what dormant replicas compare.
+pub mod group {
+    #![allow(clippy::all, clippy::allow_attributes_without_reason, unreachable_pub, reason = "generated code")]
+    include!(concat!(env!("OUT_DIR"), "/warren.group.rs"));
+}
+
 /// Generated from `schema/node.proto`: other messages between nodes.
 pub mod node {
     #![allow(clippy::all, clippy::allow_attributes_without_reason, unreachable_pub, reason = "generated code")]

@@ -264,7 +264,9 @@ impl Cluster {
         if let Ok(filter) = std::env::var("WARREN_TEST_LOG") {
             command.env("WARREN_LOG_FILTER", filter);
         }
-        command.envs(std::env::vars().filter(|(name, _)| name == "WARREN_LIMITS_IDLE_REPLICAS_MAX"));
+        if std::env::var_os("WARREN_TEST_DORMANT").is_some() {
+            command.env("WARREN_LIMITS_IDLE_REPLICAS_MAX", "0");
+        }
         for (name, value) in &self.variables {
             command.env(name, value);
         }

@@ -15,7 +15,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use serde::{Deserialize, Serialize};
 
-/// A leader releases a snapshot this long after the last step that it has seen, because the tool must have ended.
+/// A leader releases a snapshot this long after the last step that its node has seen, because the tool must have ended.
 pub const IDLE_TIMEOUT_MS: u64 = 30_000;
 /// How often the tool renews the snapshots. It has time to try several nodes.
 pub const RENEW_MS: u64 = IDLE_TIMEOUT_MS / 10;
@@ -23,11 +23,13 @@ pub const RENEW_MS: u64 = IDLE_TIMEOUT_MS / 10;
 pub const PATIENCE_MS: u64 = IDLE_TIMEOUT_MS + 3 * RENEW_MS;
 /// The most snapshots of one queue. Each adds to the queue's Raft snapshots, but a backup should not wait for an abandoned one.
 pub const BACKUPS_MAX: usize = 4;
+/// How many queues one step is for. Each is woken by it, and other clients wait behind them.
+pub const WIDTH: usize = 256;
 /// Clients that keep declaring queues must not hold a backup up. To escape it, a message would have to pass through a new
 /// queue after each of these listings.
 const LISTINGS_MAX: u32 = 4;
 
-/// What a backup asks of a queue's leader. Every step renews the snapshot.
+/// What a backup asks of a queue's leader. Every step renews all snapshots on the nodes that it reaches.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Step {
     Open,
@@ -132,6 +134,7 @@ pub enum Error {
 pub struct Backup {
     id: u64,
     part_bytes: usize,
+    width: usize,
     phase: Phase,
     listings: u32,
     /// The queues that are neither copied nor deleted, by their groups.
@@ -139,8 +142,10 @@ pub struct Backup {
     /// The groups in the order of the file, and the position in the first.
     order: VecDeque<u64>,
     position: Position,
-    /// It is sent once. If it is lost, the snapshots expire.
-    release: Option<Ask>,
+    /// The queues with lesser groups have done the step of this phase.
+    cursor: u64,
+    /// Each is sent once. If it is lost, the snapshots expire.
+    releases: Vec<Ask>,
     /// Since when replies have brought nothing, and since when through the present node.
     waiting_since_ms: Option<(u64, u64)>,
 }
@@ -164,19 +169,18 @@ struct Queue {
 }
 
 impl Backup {
-    /// `id` must be unique.
-    pub fn new(id: u64, part_bytes: usize) -> Self {
-        Self { id, part_bytes, ..Self::default() }
+    /// `id` must be unique. For `width`, see [`WIDTH`].
+    pub fn new(id: u64, part_bytes: usize, width: usize) -> Self {
+        Self { id, part_bytes, width, ..Self::default() }
     }
 
     pub fn next_action(&mut self) -> Action {
-        if let Some(release) = self.release.take().filter(|ask| !ask.groups.is_empty()) {
+        if let Some(release) = self.releases.pop() {
             return Action::Ask(release);
         }
         if self.phase == Phase::Opening {
-            let open = self.ask(Step::Open, |queue| queue.snapshot.is_none());
-            if !open.groups.is_empty() {
-                return Action::Ask(open);
+            if let Some(open) = self.ask_next(Step::Open, |queue| queue.snapshot.is_none()) {
+                return open;
             }
             self.phase = if self.listings < LISTINGS_MAX { Phase::Listing } else { Phase::Closing };
         }
@@ -188,18 +192,16 @@ impl Backup {
     }
 
     fn close(&mut self) -> Action {
-        assert!(
-            self.queues.values().all(|queue| queue.snapshot.is_some()),
-            "no snapshot is closed before all are open"
-        );
-        let close = self.ask(Step::Close, |queue| queue.messages().is_none());
-        if !close.groups.is_empty() {
-            return Action::Ask(close);
+        let are_open = self.cursor > 0 || self.queues.values().all(|queue| queue.snapshot.is_some());
+        assert!(are_open, "no snapshot is closed before all are open");
+        if let Some(close) = self.ask_next(Step::Close, |queue| queue.messages().is_none()) {
+            return close;
         }
         let header =
             self.order.iter().filter_map(|group| Some((*group, self.queues.get(group)?.messages()?))).collect();
-        self.release = Some(self.ask(Step::Release, |queue| queue.messages() == Some(0)));
-        self.queues.retain(|_, queue| queue.messages() != Some(0));
+        let empty =
+            Vec::from_iter(self.queues.extract_if(.., |_, queue| queue.messages() == Some(0)).map(|(group, _)| group));
+        self.releases = empty.chunks(self.width).map(|groups| self.ask(Step::Release, groups.iter())).collect();
         self.phase = Phase::Copying;
         Action::Header(header)
     }
@@ -217,15 +219,22 @@ impl Backup {
         Action::End
     }
 
-    /// A step for all queues that may have a snapshot: a renewal every [`RENEW_MS`], or the release after a failure. The reply
-    /// is not needed.
+    /// A step for all nodes: a renewal every [`RENEW_MS`], or the release after a failure. It names the first queues that may
+    /// have a snapshot. The others are renewed with them, or expire. The reply is not needed.
     pub fn ask_all(&self, step: Step) -> Ask {
-        self.ask(step, |_| true)
+        self.ask(step, self.queues.keys())
     }
 
-    fn ask(&self, step: Step, is_wanted: impl Fn(&Queue) -> bool) -> Ask {
-        let groups = self.queues.iter().filter(|(_, queue)| is_wanted(queue)).map(|(group, _)| *group);
-        Ask { backup: self.id, step, groups: groups.collect(), node: None }
+    /// The step for the first queues that still need it.
+    fn ask_next(&mut self, step: Step, is_needed: impl Fn(&Queue) -> bool) -> Option<Action> {
+        let needing = self.queues.range(self.cursor..).filter(|(_, queue)| is_needed(queue));
+        let ask = self.ask(step, needing.map(|(group, _)| group));
+        self.cursor = ask.groups.first().copied().unwrap_or(0);
+        (!ask.groups.is_empty()).then_some(Action::Ask(ask))
+    }
+
+    fn ask<'a>(&self, step: Step, groups: impl Iterator<Item = &'a u64>) -> Ask {
+        Ask { backup: self.id, step, groups: groups.take(self.width).copied().collect(), node: None }
     }
 
     /// Takes the groups of the queues to copy, in the order of the file.
@@ -290,8 +299,7 @@ impl Backup {
             self.position = next;
         } else {
             self.queues.remove(&group);
-            self.release =
-                Some(Ask { backup: self.id, step: Step::Release, groups: vec![group], node: Some(answer.node) });
+            self.releases.push(Ask { node: Some(answer.node), ..self.ask(Step::Release, [group].iter()) });
         }
         Ok(Some(Outcome::Part { group, is_first }))
     }

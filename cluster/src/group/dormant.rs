@@ -6,18 +6,19 @@
 //! Dormant replicas compare their [`Digest`]s instead of exchanging heartbeats. That decides who is woken, never what is
 //! committed.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use prost::Message as _;
 use raft::StateRole;
 use raft::eraftpb::ConfState;
-use warren_proto::node::Digest;
+use warren_proto::group::Digest;
 
 use super::clock::Clock;
 use super::repair::Content;
-use super::shell::Io;
 use super::storage::LogView;
 use super::{Effect, Error, GroupCore, Options, Role, Status};
-use crate::log::{ReplicaState, Write};
+use crate::log::{LogStore, ReplicaState, Write};
 use crate::machine::Machine;
 use crate::{GroupId, NodeId};
 
@@ -141,6 +142,13 @@ impl DormantGroup {
         Rest::decode(&*self.rest).expect("this process has encoded it")
     }
 
+    /// The timestamp and the payload of an entry, if that is intact.
+    pub(super) fn read(&self, store: &dyn LogStore, group: GroupId, index: u64) -> Option<(u64, Bytes)> {
+        let entry = store.entry(group, self.rest().state.generation, index).ok()??;
+        let content = Content::of(&entry.data).filter(|content| content.holes.is_empty())?;
+        Some((content.time_ms, entry.data.slice_ref(content.payload)))
+    }
+
     /// The status of this replica, which is on `node`, and how many entries it has read from the disk.
     pub fn status(&self, node: NodeId) -> (Status, u64) {
         let Rest { state, reads, .. } = self.rest();
@@ -225,8 +233,8 @@ impl<M: Machine> GroupCore<M> {
 
     /// Wakes a dormant replica. `machine` is the one that it fell dormant with. Reads nothing from the store.
     pub(super) fn resume(
-        io: &Io,
-        group: GroupId,
+        (node, group, store): (NodeId, GroupId, Arc<dyn LogStore>),
+        is_up: impl Fn(&NodeId) -> bool,
         dormant: &DormantGroup,
         machine: M,
         options: Options,
@@ -237,9 +245,9 @@ impl<M: Machine> GroupCore<M> {
             let writes = vec![Write::State { group, state: rest.state.clone() }];
             out.push(Effect::Write { writes, sync: true, number: None });
         }
-        let mut view = LogView::new(io.store.clone(), group, rest.state, last_index, &options);
+        let mut view = LogView::new(store, group, rest.state, last_index, &options);
         view.reads_total = rest.reads;
-        let mut core = Self::new(io.node, group, view, last_index, machine, options)?;
+        let mut core = Self::new(node, group, view, last_index, machine, options)?;
         if core.members != *dormant.members || !core.learners.is_empty() {
             (core.members, core.learners) = (dormant.members.to_vec(), Vec::new());
             core.set_members(&ConfState { voters: core.members.clone(), ..ConfState::default() });
@@ -248,8 +256,6 @@ impl<M: Machine> GroupCore<M> {
         (core.last_time_ms, core.version) = (rest.last_time_ms, rest.version as u16);
         (core.log_bytes_since_snapshot, core.snapshot_bytes) = (rest.log_bytes_since_snapshot, rest.snapshot_bytes);
         (core.confirmations.round, core.peers.nonce) = (rest.round, core.peers.nonce + rest.nonce);
-        let peers = io.transport.peers();
-        let is_up = |node: &NodeId| *node == io.node || peers.iter().any(|(peer, state)| peer == node && state.is_up());
         core.unreachable = core.members.iter().copied().filter(|member| !is_up(member)).collect();
         core.restart_election_timer();
         core.election_in_ticks += WOKEN_DELAY_TICKS;
@@ -257,7 +263,7 @@ impl<M: Machine> GroupCore<M> {
         if dormant.members.iter().all(|member| dormant.is_level(*member)) {
             core.level_index = last_index;
         }
-        if dormant.leader == io.node {
+        if dormant.leader == node {
             core.clock = rest.clock;
             core.resume_leading(dormant, &rest.matched);
         }
@@ -303,26 +309,22 @@ impl<M: Machine> GroupCore<M> {
         }
         Some(own)
     }
-}
 
-impl Io {
-    /// Opens a replica as [`GroupCore::open`] does, and applies its log, without writing or sending anything. Returns it as
-    /// a dormant one if it is settled and passes `is_idle`, which may set its clock. Waits for the disk.
-    pub fn load<M: Machine>(
-        &self,
-        (group, members): (GroupId, &[NodeId]),
+    /// Opens a replica and applies its log, without writing or sending anything. Returns it as a dormant one if it is settled
+    /// and passes `is_idle`.
+    pub(super) fn load(
+        (node, group, store): (NodeId, GroupId, Arc<dyn LogStore>),
+        members: &[NodeId],
         machine: M,
         options: Options,
-        is_idle: impl FnOnce(&mut GroupCore<M>) -> bool,
+        is_idle: impl FnOnce(&mut Self) -> bool,
     ) -> Option<(DormantGroup, M)> {
-        let (stored, mut effects) = (self.store.state(group).ok()?, Vec::new());
+        let (stored, mut effects) = (store.state(group).ok()?, Vec::new());
         // The index of a deep backlog takes long to restore, and its actor's start can wait for that.
         if stored.as_ref().is_some_and(|state| state.snapshot_chunks > 1) {
             return None;
         }
-        let options = self.complete(options);
-        let mut core =
-            GroupCore::open(self.node, group, members, self.store.clone(), machine, options, &mut effects).ok()?;
+        let mut core = Self::open(node, group, members, store, machine, options, &mut effects).ok()?;
         core.poll(&mut effects).ok()?;
         let is_needless = |write: &Write| match write {
             Write::State { state, .. } => stored.as_ref().is_none_or(|stored| stored == state),
@@ -333,12 +335,5 @@ impl Io {
             other => matches!(other, Effect::Role { .. } | Effect::Members),
         });
         (is_unchanged && core.is_settled() && is_idle(&mut core)).then(|| core.take_apart(stored.is_none()))
-    }
-
-    /// The timestamp and the payload of a dormant replica's entry, if that is intact. Waits for the disk.
-    pub fn read_dormant(&self, group: GroupId, dormant: &DormantGroup, index: u64) -> Option<(u64, Bytes)> {
-        let entry = self.store.entry(group, dormant.rest().state.generation, index).ok()??;
-        let content = Content::of(&entry.data).filter(|content| content.holes.is_empty())?;
-        Some((content.time_ms, entry.data.slice_ref(content.payload)))
     }
 }

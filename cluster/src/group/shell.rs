@@ -49,8 +49,25 @@ pub struct Io {
 }
 
 impl Io {
+    /// Opens a replica and applies its log, without writing or sending anything. Returns it as a dormant one if it is settled
+    /// and passes `is_idle`, which may set its clock. Waits for the disk.
+    pub fn load<M: Machine>(
+        &self,
+        (group, members): (GroupId, &[NodeId]),
+        machine: M,
+        options: Options,
+        is_idle: impl FnOnce(&mut GroupCore<M>) -> bool,
+    ) -> Option<(DormantGroup, M)> {
+        GroupCore::load((self.node, group, self.store.clone()), members, machine, self.complete(options), is_idle)
+    }
+
+    /// The timestamp and the payload of a dormant replica's entry, if that is intact. Waits for the disk.
+    pub fn read_dormant(&self, group: GroupId, dormant: &DormantGroup, index: u64) -> Option<(u64, Bytes)> {
+        dormant.read(&*self.store, group, index)
+    }
+
     /// Adds what all groups of the node have in common.
-    pub(super) fn complete(&self, options: Options) -> Options {
+    fn complete(&self, options: Options) -> Options {
         Options { incarnation: self.incarnation, versions: self.versions.clone(), ..options }
     }
 }
@@ -136,7 +153,16 @@ impl<M: Machine> GroupShell<M> {
     /// Wakes a dormant replica, without waiting for the disk. It knows which members are unreachable.
     pub fn resume(io: Io, group: GroupId, dormant: &DormantGroup, machine: M, options: Options) -> Result<Self, Error> {
         let mut effects = Vec::new();
-        let core = GroupCore::resume(&io, group, dormant, machine, io.complete(options), &mut effects)?;
+        let peers = io.transport.peers();
+        let is_up = |node: &NodeId| *node == io.node || peers.iter().any(|(peer, state)| peer == node && state.is_up());
+        let core = GroupCore::resume(
+            (io.node, group, io.store.clone()),
+            is_up,
+            dormant,
+            machine,
+            io.complete(options),
+            &mut effects,
+        )?;
         Ok(Self::new(io, group, core, effects))
     }
 

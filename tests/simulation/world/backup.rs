@@ -11,7 +11,7 @@ use tokio::sync::oneshot::{self, Receiver, error::TryRecvError};
 use warren_cluster::{GroupId, NodeId};
 use warren_directory::directory::Inbound;
 use warren_machines::backup::{
-    Action, Ask, BACKUPS_MAX, Backup, Error, IDLE_TIMEOUT_MS, Outcome, RENEW_MS, Reply, Step, StepResult,
+    Action, Ask, BACKUPS_MAX, Backup, Error, IDLE_TIMEOUT_MS, Outcome, RENEW_MS, Reply, Step, StepResult, WIDTH,
 };
 use warren_machines::metadata;
 use warren_model::message;
@@ -92,8 +92,8 @@ impl World {
             backups.tool = self.run_tool(tool, &mut backups);
         } else if self.assembled && !self.healed {
             let confirmed = self.checker.all_confirmed().map(|(id, connection, _)| (id, connection)).collect();
-            let core =
-                Backup::new(self.now_us, *backups.random.pick(&[2, 10, 100]) * (200 + self.options.body_max as usize));
+            let part_bytes = *backups.random.pick(&[2, 10, 100]) * (200 + self.options.body_max as usize);
+            let core = Backup::new(self.now_us, part_bytes, *backups.random.pick(&[1, 2, WIDTH]));
             backups.late = None;
             let file = File { confirmed, stored: self.stored_for_devices(), ..File::default() };
             backups.tool = Some(Tool { core, file, wait: None, renewed_ms: 0, blocked_until_ms: 0, reader: 0 });
@@ -119,7 +119,7 @@ impl World {
             self.send_step(&late, random);
         }
         if let Err(error) = self.take_reply(&mut tool, random) {
-            // Late and lost steps leave snapshots behind, whose timeouts begin again with each leader.
+            // Late and lost steps leave snapshots behind, which stay until their backup has ended.
             let was_full = |group| backups.full_ms.get(&group).is_some_and(|full_ms| now_ms < full_ms + RENEW_MS);
             let is_crowded_out = matches!(error, Error::Stalled(group) if was_full(group));
             let is_spoiled =
@@ -233,6 +233,7 @@ impl World {
         let lost = if ask.step == Step::Open && self.mutation == Some(Mutation::ClosesEarly) { 6_000 } else { 1_000 };
         for id in ask.node.map_or_else(|| self.members.clone(), |id| vec![id]) {
             let Some(process) = self.nodes[&id].process.as_ref().filter(|_| self.serves_tool(id)) else { continue };
+            process.inbox.directory.renew_backup(ask.backup, self.nodes[&id].wall_ms(self.now_us));
             // A snapshot that is not released takes the room of later ones, so the faults alone lose those steps.
             let groups = ask.groups.iter().filter(|_| ask.step == Step::Release || !random.chance(lost));
             for mailbox in groups.filter_map(|group| process.inbox.directory.mailbox(*group)) {

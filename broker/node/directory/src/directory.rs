@@ -35,6 +35,7 @@ use crate::mailbox::{Mailbox, MailboxRef, Refused};
 use crate::metrics::METRICS;
 use crate::statistics::Statistics;
 
+mod backups;
 mod description;
 mod inbound;
 mod replies;
@@ -42,6 +43,7 @@ mod round;
 mod running;
 mod session_ends;
 
+use backups::BackupLeases;
 pub use description::{Consumer, Crash, Details, Replica};
 use inbound::Bounded;
 pub use inbound::{Inbound, MailboxPermit};
@@ -139,6 +141,7 @@ pub struct Directory {
     next_session: AtomicU64,
     groups: Mutex<FxHashMap<GroupId, Group>>,
     running: Running,
+    backups: BackupLeases,
     /// Whether this node's view of the metadata has everything that was committed before this incarnation started.
     up_to_date: AtomicBool,
     stopping: AtomicBool,
@@ -195,6 +198,7 @@ impl Directory {
             next_session: AtomicU64::new(1),
             groups: Mutex::default(),
             running: Running::default(),
+            backups: BackupLeases::default(),
             up_to_date: AtomicBool::new(false),
             stopping: AtomicBool::new(false),
             sessions: Mutex::default(),

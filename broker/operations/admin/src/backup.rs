@@ -100,6 +100,7 @@ impl Admin {
 
     /// Passes a step to the local replicas. Returns a row for each that leads, and the record that was read.
     pub(super) async fn back_up_here(&self, ask: &Ask) -> (Vec<String>, Bytes) {
+        self.directory.renew_backup(ask.backup, now_ms());
         let asked = ask.groups.iter().filter_map(|group| {
             let (answer, answered) = oneshot::channel();
             // The mailbox bound can be ignored: a backup waits for the answer before its next step.

@@ -271,6 +271,7 @@ const OTHERS: &[(&str, &str)] = &[
     ("limits.unapplied_bytes_max", "1MiB"),
     ("limits.queue_cached_bytes_max", "1MiB"),
     ("limits.client_memory_max", "1GiB"),
+    ("limits.idle_replicas_max", "7"),
     ("limits.memory_high_watermark", "2GiB"),
     ("limits.disk_free_limit", "1GB"),
     ("log.filter", "warn,warren_cluster=debug"),

@@ -502,9 +502,10 @@ fn a_snapshot_of_another_format_is_refused() {
 fn a_large_snapshot_comes_in_chunks() {
     let mut machine = QueueMachine::new(Config::default());
     let session = SessionId { node: 1, incarnation: 1, id: 1 };
-    for index in 1..=500 {
+    for index in 1..=1_500 {
         let mut batch = BatchWriter::new(session, (index - 1) * 500 + 1);
-        for _ in 0..500 {
+        // Messages of one size would be one run of the index.
+        for number in 0..500 {
             batch.publish(&Publish {
                 persistent: false,
                 priority: None,
@@ -518,7 +519,7 @@ fn a_large_snapshot_comes_in_chunks() {
                 exchange: b"",
                 routing_key: b"",
                 properties: &[0, 0],
-                body: &[],
+                body: &[Bytes::from_static(&[0; 7]).slice(..number % 7)],
             });
         }
         machine.apply(&meta(index), &batch.finish(), &mut Vec::new());

@@ -12,7 +12,7 @@ use warren_cluster::log::writer::Persisted;
 use warren_machines::backup;
 use warren_machines::base::{BrowseFrom, BrowsedPart};
 use warren_machines::metadata::Queue;
-use warren_proto::node::Digest;
+use warren_proto::group::Digest;
 use warren_proto::queue;
 
 use super::{Replica, SessionEvent};

@@ -15,7 +15,7 @@ use warren_directory::statistics::QueueReport;
 use warren_machines::base::{AnyMachine, Parked};
 use warren_machines::metadata::Queue;
 use warren_model::message::timestamp;
-use warren_proto::node::Digest;
+use warren_proto::group::Digest;
 use warren_proto::record::SessionId;
 
 use super::environment::Environment;
@@ -85,6 +85,8 @@ pub struct Dormant {
     pub(super) machine: Parked,
     /// The oldest session from each node.
     pub(super) sessions: Box<[SessionId]>,
+    /// The backups that have a snapshot of the queue.
+    backups: Box<[u64]>,
     /// The machine's next deadline on this node's clock; `u64::MAX` if it has none.
     deadline_ms: u64,
     config_version: u64,
@@ -105,7 +107,7 @@ pub struct Dormant {
 /// Whether the machine has nothing that a leader would have to go on with.
 pub(super) fn is_at_rest(machine: &AnyMachine) -> bool {
     let base = machine.base();
-    !base.ended && !base.has_dead_letters() && base.salvage_since.is_none() && base.backups().next().is_none()
+    !base.ended && !base.has_dead_letters() && base.salvage_since.is_none()
 }
 
 /// The machine's next deadline on this node's clock; `u64::MAX` if it has none.
@@ -124,6 +126,7 @@ impl Dormant {
         sessions.dedup_by_key(|session| session.node);
         Self {
             sessions: sessions.into(),
+            backups: machine.base().backups().collect(),
             deadline_ms,
             config_version: machine.base().config_version,
             changes_seen,
@@ -178,9 +181,14 @@ impl Dormant {
         self.group.leader().is_some_and(|leader| leader != own)
     }
 
-    /// When to look at the record again. A follower leaves that to its leader.
-    pub fn deadline_ms(&self, own: NodeId) -> Option<u64> {
-        Some(self.deadline_ms).filter(|deadline_ms| *deadline_ms < u64::MAX && !self.follows(own))
+    /// When to look at the record again. A follower leaves that to its leader. A deadline that has passed is a chore, or waits
+    /// for a node.
+    pub fn deadline_ms(&self, facts: &Facts<'_>) -> Option<u64> {
+        if self.follows(facts.directory.node()) {
+            return None;
+        }
+        let leases = self.backups.iter().filter_map(|id| facts.directory.check_backup(*id, facts.now_ms));
+        leases.chain([self.deadline_ms]).filter(|at_ms| (facts.now_ms + 1..u64::MAX).contains(at_ms)).min()
     }
 
     /// Whether this replica is the first choice for a leader among those that can be reached.
@@ -228,6 +236,7 @@ impl Dormant {
                 || self.is_asked_for
                 || has_sessions_to_check
                 || queue.is_ended()
+                || self.backups.iter().any(|id| facts.directory.check_backup(*id, facts.now_ms).is_none())
                 || (has_new_settings && (is_in_use || queue.settings.expires_ms.is_some()))
                 || (is_up_to_date && ((is_moving && can_move) || self.should_hand_over(queue, facts)));
             is_due.then_some(in_turn)

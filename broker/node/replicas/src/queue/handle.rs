@@ -22,7 +22,8 @@ use warren_directory::directory::{Inbound, Replica};
 use warren_directory::mailbox::{Mailbox, MailboxRef, Refused};
 use warren_directory::metrics::METRICS;
 use warren_machines::metadata::Queue;
-use warren_proto::node::{Digest, Digests};
+use warren_proto::group::Digest;
+use warren_proto::node::Digests;
 
 use super::dormant::{Dormant, Facts, Listing, Urgency};
 use super::environment::Environment;

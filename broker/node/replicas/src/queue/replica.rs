@@ -263,7 +263,7 @@ impl QueueReplica {
             return self.reclaim.due_ms().map(|due_ms| (None, Some(due_ms)));
         }
         let check_ms = [self.next_check_ms(now_ms), self.reporter.next_check_ms(), self.reclaim.due_ms()];
-        let check_ms = check_ms.into_iter().flatten().min();
+        let check_ms = check_ms.into_iter().flatten().chain(self.backups.values().map(|backup| backup.check_ms)).min();
         let core = self.shell.core_mut();
         let deadline_ms = core.machine().next_deadline();
         let deadline =
@@ -284,7 +284,7 @@ impl QueueReplica {
             self.ending.next_check_ms(),
             self.placement.next_check_ms(),
         ];
-        times.into_iter().flatten().chain(self.backups.values().map(|backup| backup.expires_ms)).min()
+        times.into_iter().flatten().min()
     }
 
     /// Does the work that waited for the queue's timer. Must be called at the times that [`QueueReplica::next_wake`]

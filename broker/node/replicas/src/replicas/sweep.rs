@@ -273,9 +273,7 @@ impl Sweep {
         };
         self.chores.set(group, chore);
         keep(&mut self.holding, record.as_ref().is_some_and(|record| record.has_unacked()));
-        // A deadline that has passed is a chore, or waits for a node.
-        let deadline_ms = record.as_ref().and_then(|record| record.deadline_ms(self.environment.io.node));
-        self.deadlines.set(group, deadline_ms.filter(|at_ms| *at_ms > facts.now_ms));
+        self.deadlines.set(group, record.as_ref().and_then(|record| record.deadline_ms(facts)));
         let doubted = Vec::from_iter(record.iter().flat_map(|record| record.doubted(facts)));
         doubted.iter().for_each(|peer| _ = self.comparisons.entry(*peer).or_default());
         for (peer, comparison) in &mut self.comparisons {

@@ -6,7 +6,7 @@ use std::task::Poll;
 use bytes::Bytes;
 use prost::Message as _;
 use warren_cluster::group::{Error, Role};
-use warren_machines::backup::{IDLE_TIMEOUT_MS, Position, RENEW_MS, Step, StepResult};
+use warren_machines::backup::{Position, RENEW_MS, Step, StepResult};
 use warren_machines::base::backup::BackupReader;
 use warren_proto::backup::{Record, record::Kind};
 use warren_proto::queue::{ChangeBackup, change_backup::Change};
@@ -18,8 +18,8 @@ use super::{Log, QueueReplica};
 /// What the leader keeps for a snapshot.
 #[derive(Default)]
 pub(super) struct Backup {
-    /// When the snapshot is released, unless another step comes.
-    pub(super) expires_ms: u64,
+    /// When to check the backup's lease.
+    pub(super) check_ms: u64,
     reader: Option<Box<dyn BackupReader>>,
     /// The last part, in case its answer is lost: its position, that of the next part, and its record.
     last_part: Option<(Position, Option<Position>, Bytes)>,
@@ -60,7 +60,6 @@ impl QueueReplica {
             next: None,
         };
         let Some(backup) = self.backups.get_mut(&id) else { return Ok(Served::Done(answer, Bytes::new())) };
-        backup.expires_ms = now_ms + IDLE_TIMEOUT_MS;
         let Step::Read { from, bytes } = step else { return Ok(Served::Done(answer, Bytes::new())) };
         backup.reader = backup.reader.take().or_else(|| self.shell.core().machine().base().read_backup(id));
         if let Some(reader) = &mut backup.reader
@@ -96,23 +95,29 @@ impl QueueReplica {
         }
     }
 
-    /// Gives each snapshot that is new to this leader a whole idle timeout, and forgets the released ones.
+    /// Takes note of the snapshots that are new to this leader, and forgets the released ones.
     pub(super) fn watch_backups(&mut self, now_ms: u64) {
         let machine = self.shell.core().machine();
         self.backups.retain(|id, _| machine.base().backup_state(*id).is_some());
         for id in machine.base().backups() {
-            self.backups
-                .entry(id)
-                .or_insert_with(|| Backup { expires_ms: now_ms + IDLE_TIMEOUT_MS, ..Backup::default() });
+            let check_ms = || self.directory.check_backup(id, now_ms).unwrap_or(now_ms);
+            self.backups.entry(id).or_insert_with(|| Backup { check_ms: check_ms(), ..Backup::default() });
         }
     }
 
     /// Releases the snapshots of abandoned backups.
     pub(super) fn expire_backups(&mut self, now_ms: u64) {
-        let ended: Vec<_> = self.backups.extract_if(.., |_, backup| backup.expires_ms <= now_ms).collect();
-        // A timer that is late shows that this node was frozen or its clock has jumped. Then the timeout begins again.
-        for (id, _) in ended.iter().filter(|(_, backup)| now_ms < backup.expires_ms + RENEW_MS) {
-            self.change_backup(*id, Change::Release);
+        let mut abandoned = Vec::new();
+        for (id, backup) in self.backups.iter_mut().filter(|(_, backup)| backup.check_ms <= now_ms) {
+            let check_ms = self.directory.check_backup(*id, now_ms);
+            abandoned.extend(check_ms.is_none().then_some(*id));
+            backup.check_ms = check_ms.unwrap_or(now_ms + RENEW_MS);
         }
+        abandoned.into_iter().for_each(|id| self.change_backup(id, Change::Release));
+    }
+
+    /// Whether a backup has begun to read. Finding its position again would take as long as the reading has.
+    pub(super) fn is_being_copied(&self) -> bool {
+        self.backups.values().any(|backup| backup.reader.is_some())
     }
 }

@@ -250,7 +250,7 @@ impl QueueReplica {
                 && !(self.placement.needs_reconfiguration() || self.driver.awaits_turn() || self.awaits_losses())
                 && self.outbox.stalled().into_iter().all(is_needless)
                 && self.answers.is_empty()
-                && !self.tail.is_sampling(now_ms)
+                && !(self.tail.is_sampling(now_ms) || self.is_being_copied())
         };
         !self.needs_ticks()
             && core.leader().is_some()

@@ -271,7 +271,7 @@ fn only_reachable_exchanges_are_searched_for_uncacheable_routes_and_only_once() 
 #[test]
 fn the_connection_that_declares_most_is_refused_first() {
     let mut broker = Broker::new();
-    broker.limits.topology_bytes_max = 4 << 20;
+    broker.limits.topology_bytes_max = 1 << 20;
     let (greedy, modest) = (broker.channel(), broker.channel());
     let refused = (0..1_000).find_map(|count| {
         let text = close_text(&broker.call(greedy, 1, &declare(&count.to_string())))?;

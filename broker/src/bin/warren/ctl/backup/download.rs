@@ -10,7 +10,7 @@ use bytes::Bytes;
 use tokio::time::{Instant, sleep, timeout};
 use warren_admin_api::{BackupCall, Cause, Failure};
 use warren_broker::process::terminated;
-use warren_machines::backup::{Action, Backup, Error, Outcome, RENEW_MS, Reply, Step};
+use warren_machines::backup::{Action, Backup, Error, Outcome, RENEW_MS, Reply, Step, WIDTH};
 use warren_proto::backup::{End, Header, Queue, record::Kind};
 
 use super::file::{Writer, decode, encode};
@@ -42,7 +42,7 @@ impl Job<'_> {
         let mut nodes = Nodes::open(self.invocation, self.invocation.request()).await?;
         let mut attempts = 0;
         loop {
-            let (backup, other) = (RefCell::new(Backup::new(rand::random(), PART_BYTES)), nodes.fork());
+            let (backup, other) = (RefCell::new(Backup::new(rand::random(), PART_BYTES, WIDTH)), nodes.fork());
             let copied = tokio::select! {
                 copied = self.copy(&backup, &mut nodes, out) => copied,
                 failure = renew(&backup, other) => Err(failure.into()),
@@ -126,7 +126,7 @@ async fn renew(backup: &RefCell<Backup>, mut nodes: Nodes<'_>) -> Failure {
     }
 }
 
-/// Sends a step once to all queues that may have a snapshot, and leaves a node that does not reach them all. Returns the
+/// Sends a step once to all nodes, and leaves a node that does not reach all queues that the step names. Returns the
 /// node's refusal.
 async fn tell_all(backup: &RefCell<Backup>, step: Step, nodes: &mut Nodes<'_>) -> Option<Failure> {
     let ask = backup.borrow().ask_all(step);

@@ -188,6 +188,7 @@ fn settings_changed_with_ctl_apply_at_once() {
     ctl(&cluster, 0, &["set_log_level", "debug"]);
     let mut connection = Connection::open(&cluster.address(0), PATIENCE).expect("it serves clients");
     connection.declare("told", "quorum", PATIENCE).expect("a whole cluster declares");
+    connection.publish("told", b"message").expect("the connection goes on");
     await_some("the node logs more", PATIENCE, || match debugs(&cluster) {
         0 => Err("nothing yet".to_owned()),
         _ => Ok(()),

@@ -372,7 +372,9 @@ impl MetadataReplica {
     /// passes anything else to the replica.
     pub fn drive(&mut self, now_ms: u64) -> Result<Option<Rollout>, Error> {
         self.send_requests();
-        let is_due = self.shell.core().in_flight() < ENTRIES_AT_ONCE || self.pending.len() >= SENT_MAX;
+        // Not what is unapplied: that also waits for this node's own disk.
+        let status = self.shell.status();
+        let is_due = status.last_index < status.commit + ENTRIES_AT_ONCE || self.pending.len() >= SENT_MAX;
         if self.role == Role::Leader && !self.pending.is_empty() && is_due {
             match self.shell.propose(&self.pending, now_ms) {
                 Ok(()) => self.pending.clear(),

@@ -7,7 +7,7 @@ use serde_json::json;
 use warren_tests::amqp::Client;
 use warren_tests::amqp::shorthand::{consume, drain, durable, fill, until_ready, with};
 use warren_tests::amqp::wire::{Table, Value};
-use warren_tests::cluster::{Cluster, NODES, PATIENCE, await_some};
+use warren_tests::cluster::{Cluster, NODES, PATIENCE, await_some, name};
 
 use crate::counts::{await_fields, metrics_address, spawn};
 
@@ -94,10 +94,15 @@ fn failures_and_listings_wake_no_queue_and_an_empty_disk_gets_them_all() {
     assert_eq!(cluster.ctl(1, &["check_if_node_is_quorum_critical"]).map(drop), Ok(()));
     assert_eq!(woken(&cluster), before);
 
+    // An empty replica of a queue that has moved does not know the members.
+    for command in ["delete_member", "add_member"] {
+        cluster.ctl(0, &[command, &names[0], &name(2)]).expect("all nodes run");
+    }
     // In the end, no disk is left that has got the messages from the client.
     for node in 0..NODES {
-        wipe(&mut cluster, node);
         await_dormant(&cluster, &[0, 1, 2], QUEUES);
+        wipe(&mut cluster, node);
+        cluster.ctl(node, &["await_redundancy"]).expect("the sweep ends");
         assert_eq!(
             cluster.ctl(node, &["check_if_new_quorum_queue_replicas_have_finished_initial_sync"]).map(drop),
             Ok(())

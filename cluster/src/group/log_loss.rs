@@ -72,8 +72,8 @@ pub(super) struct LogLoss {
     report_to: Option<NodeId>,
     /// In the log-loss state, in a group of two voters: the other voter, once it has reported that its log is intact.
     intact_partner: Option<NodeId>,
-    /// While waiting for an existing group: the voters that this replica would have bootstrapped with. They may not
-    /// know that the group exists.
+    /// While waiting for an existing group: the voters that this replica would have bootstrapped with, which may not
+    /// know that the group exists; or those of [`GroupCore::seek_group`].
     initial_voters: Vec<NodeId>,
     /// Set while the write that ends the log-loss state is due or in flight.
     exit: Option<LogLossExit>,
@@ -97,6 +97,14 @@ impl<M: Machine> GroupCore<M> {
     /// Whether this replica may have lost its log, and has not caught up since.
     pub fn may_have_lost_log(&self) -> bool {
         self.raw.store().state.may_have_lost_log || self.log_loss.exit.is_some()
+    }
+
+    /// Names nodes to report to, for as long as this replica has lost its log and knows no members. Their replicas may be
+    /// dormant, and would never call.
+    pub fn seek_group(&mut self, nodes: &[NodeId]) {
+        if self.may_have_lost_log() && self.members.is_empty() && self.log_loss.initial_voters.is_empty() {
+            (self.log_loss.initial_voters, self.log_loss.report_due) = (nodes.to_vec(), true);
+        }
     }
 
     /// Enters the log-loss state, because this empty replica has learnt that it once had entries.

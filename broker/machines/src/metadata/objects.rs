@@ -39,7 +39,7 @@ impl NodeIncarnation {
 }
 
 /// Where a queue's state lives.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Placement {
     /// The queue is replicated by its own Raft group.
     Replicated {
@@ -78,7 +78,7 @@ impl Placement {
 }
 
 /// What operators have asked for one queue's placement. The [reconciler](super::reconciler) keeps to it.
-#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Wish {
     /// The number of replicas; `None`: that of the queue's declaration, or of the configuration.
     pub size: Option<u32>,

@@ -5,6 +5,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use rustc_hash::FxHashMap;
 use serde::{Deserialize, Serialize};
 use warren_model::name::{QueueName, VhostName};
 use warren_proto::machine::RestoreError;
@@ -71,6 +72,9 @@ enum Row {
         is_ended: bool,
         skipped_entries: Vec<u64>,
     },
+    /// A queue with its group, its name and its placement epoch. In all else it is like the earlier one with the last group.
+    /// Most of very many queues are, and this row takes a tenth of the time and space.
+    Like(GroupId, QueueName, u64, GroupId),
     Store {
         name: QueueName,
         group: GroupId,
@@ -163,16 +167,7 @@ pub(super) fn write(catalog: &Catalog) -> Vec<Bytes> {
     for exchange in catalog.vhosts.values().flat_map(|space| space.exchanges.values()) {
         out.push(Row::Exchange { id: exchange.id, declared: declared_exchange(catalog, exchange) });
     }
-    for queue in catalog.groups.values().filter(|queue| !queue.is_hidden() || queue.is_ended()) {
-        out.push(Row::Queue {
-            group: queue.group,
-            declared: declared_queue(queue),
-            configured: queue.configured,
-            may_have_dead_letters: queue.may_have_dead_letters,
-            is_ended: queue.is_ended(),
-            skipped_entries: queue.skipped_entries.clone(),
-        });
-    }
+    write_queues(catalog, &mut out);
     for store in catalog.vhosts.keys().flat_map(|vhost| catalog.stores(vhost)) {
         let Queue { group, vhost, name, placement, skipped_entries, .. } = Queue::clone(store);
         out.push(Row::Store { group, vhost, name, placement, skipped_entries });
@@ -186,6 +181,39 @@ pub(super) fn write(catalog: &Catalog) -> Vec<Bytes> {
     out.push(Row::End(out.rows));
     out.chunks.push(out.chunk.into());
     out.chunks
+}
+
+fn write_queues(catalog: &Catalog, out: &mut Writer) {
+    let mut models = FxHashMap::default();
+    for queue in catalog.groups.values().filter(|queue| !queue.is_hidden() || queue.is_ended()) {
+        let flags = (queue.declared_durable, queue.auto_delete, queue.may_have_dead_letters);
+        let is_ordinary = !(queue.is_ended() || queue.is_transient()) && queue.skipped_entries.is_empty();
+        let likeness =
+            (&queue.vhost, queue.arguments.as_bytes(), flags, queue.configured, with_epoch(queue.placement.clone(), 0));
+        let model = if is_ordinary { *models.entry(likeness).or_insert(queue.group) } else { queue.group };
+        out.push(match model == queue.group {
+            true => queue_row(queue),
+            false => Row::Like(queue.group, queue.name.clone(), queue.placement_epoch(), model),
+        });
+    }
+}
+
+fn queue_row(queue: &Queue) -> Row {
+    Row::Queue {
+        group: queue.group,
+        declared: declared_queue(queue),
+        configured: queue.configured,
+        may_have_dead_letters: queue.may_have_dead_letters,
+        is_ended: queue.is_ended(),
+        skipped_entries: queue.skipped_entries.clone(),
+    }
+}
+
+fn with_epoch(mut placement: Placement, epoch: u64) -> Placement {
+    if let Placement::Replicated { placement_epoch, .. } = &mut placement {
+        *placement_epoch = epoch;
+    }
+    placement
 }
 
 /// Policies must be written before the queues and exchanges that they apply to.
@@ -334,6 +362,11 @@ fn read_row(catalog: &mut Catalog, row: Row) -> Result<(), Error> {
             if is_ended {
                 edit.end_queue(group);
             }
+        }
+        Row::Like(group, name, epoch, model) => {
+            let model = Queue::clone(edit.catalog.queue_by_group(model).ok_or(Error::Order)?);
+            let queue = Queue { group, name, placement: with_epoch(model.placement.clone(), epoch), ..model };
+            read_row(edit.catalog, queue_row(&queue))?;
         }
         Row::Store { group, vhost, name, placement, skipped_entries } => {
             edit.catalog.space(&vhost)?;

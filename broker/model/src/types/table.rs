@@ -28,6 +28,11 @@ pub struct Table(pub Vec<(ShortStr, Value)>);
 pub struct PackedTable(Bytes);
 
 impl PackedTable {
+    /// The encoded fields. Equal tables may have them in different orders.
+    pub fn as_bytes(&self) -> &[u8] {
+        &self.0
+    }
+
     /// The size of the encoded table in bytes.
     pub fn encoded_len(&self) -> usize {
         self.0.len()

@@ -95,7 +95,8 @@ impl Admin {
 /// Whether a replica cannot be elected until a leader has restored it: it may have lost its log, or it is new and was
 /// never added to its group.
 fn waits_for_leader(replica: &Replica) -> bool {
-    replica.may_have_lost_log || (replica.last_index == Some(0) && !replica.voters.contains(&replica.node))
+    (replica.may_have_lost_log && !replica.is_opening())
+        || (replica.last_index == Some(0) && !replica.voters.contains(&replica.node))
 }
 
 #[cfg(test)]
@@ -110,5 +111,6 @@ mod tests {
         assert!(!waits_for_leader(&replica(1, Some(0))), "a voter of a new group");
         assert!(!waits_for_leader(&replica(2, Some(7))), "it has entries");
         assert!(!waits_for_leader(&replica(2, None)), "its log is unknown");
+        assert!(!waits_for_leader(&Replica::opening(9, 2)), "it may be intact");
     }
 }

@@ -37,7 +37,7 @@ impl Admin {
             "await_startup" => rows(self.check_started()?),
             "check_leaders" => self.check_leaders(request).boxed(),
             "redundancy_status" => row(&self.redundancy_status()),
-            "check_redundancy" => rows(self.check_redundancy()?),
+            "check_redundancy" => self.check_redundancy().boxed(),
             "check_synced" => self.check_synced().boxed(),
             "metadata_store_status" => self.replica_rows(GROUP, self.nodes().into_keys().collect(), request).boxed(),
             "stream_status" => self.stream_status(request.name("vhost"), request.name("queue")).boxed(),

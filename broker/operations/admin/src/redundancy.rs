@@ -193,10 +193,16 @@ impl Admin {
         serde_json::json!({"nodes": Vec::from_iter(nodes), "findings": Vec::from_iter(self.redundancy().0.into_values())})
     }
 
-    /// Fails while there is any finding.
-    pub(super) fn check_redundancy(&self) -> Rows {
+    /// Fails while there is any finding, or a replica that is not opened or restored yet.
+    pub(super) async fn check_redundancy(&self) -> Rows {
         self.check_started()?;
-        let texts = Vec::from_iter(self.redundancy().0.into_values().map(|finding| finding.text));
+        let mut texts = Vec::from_iter(self.redundancy().0.into_values().map(|finding| finding.text));
+        if texts.is_empty() {
+            let replicas = self.replicas_of(Vec::new()).await.into_values().flatten();
+            let late = Vec::from_iter(replicas.filter(|replica| replica.may_have_lost_log).map(|replica| replica.node));
+            let (count, nodes) = (late.len(), self.names_of(BTreeSet::from_iter(late)));
+            texts.extend((count > 0).then(|| format!("Replicas yet to be opened or restored: {count}, on {nodes}")));
+        }
         if texts.is_empty() { Ok(Vec::new()) } else { Err(Failure::new(Cause::Unavailable, texts.join("\n"))) }
     }
 }

@@ -21,6 +21,8 @@ pub(super) enum Refusal {
     LostHere,
     #[error("node {0} has a more recent replica: run the command there")]
     HeldElsewhere(NodeId),
+    #[error("node {0} has not opened its replica yet, which may be the most recent: try again later")]
+    Opening(NodeId),
 }
 
 impl Refusal {
@@ -28,6 +30,7 @@ impl Refusal {
         match self {
             Self::NotHere => Cause::Invalid,
             Self::MajorityRuns | Self::LostHere | Self::HeldElsewhere(_) => Cause::Failed,
+            Self::Opening(_) => Cause::Temporary,
         }
     }
 }
@@ -43,6 +46,9 @@ pub(super) fn reaches_majority(replicas: &[NodeId], running: &[NodeId]) -> bool 
 pub(super) fn check(own: NodeId, replicas: &[NodeId], running: &[NodeId], known: &[Replica]) -> Result<(), Refusal> {
     if !replicas.contains(&own) {
         return Err(Refusal::NotHere);
+    }
+    if let Some(opening) = known.iter().find(|replica| replica.is_opening()) {
+        return Err(Refusal::Opening(opening.node));
     }
     // A replica that runs but has not answered in time counts as a vote.
     if Votes::count(replicas, running, known).is_majority() {
@@ -112,6 +118,7 @@ mod tests {
         let all = [1, 2, 3, 4, 5];
         assert_eq!(check(1, &all, &[1, 2], &both), Err(Refusal::HeldElsewhere(2)));
         assert_eq!(check(2, &all, &[1, 2], &both), Ok(()));
+        assert_eq!(check(1, &all, &[1, 2], &[replica(1, 9, 7), Replica::opening(9, 2)]), Err(Refusal::Opening(2)));
     }
 
     #[test]

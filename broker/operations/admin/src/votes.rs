@@ -32,7 +32,9 @@ impl Votes {
         let (mut voteless, absent): (Vec<NodeId>, _) = voters.iter().partition(|node| running.contains(node));
         // In a group of two, a replica that has lost its log votes for its intact partner.
         let is_pair = informed.is_some_and(|replica| replica.is_pair);
-        let lacks_vote = |replica: &Replica| replica.is_repairing || (replica.may_have_lost_log && !is_pair);
+        let lacks_vote = |replica: &Replica| {
+            replica.is_repairing || (replica.may_have_lost_log && !is_pair && !replica.is_opening())
+        };
         voteless.retain(|node| known.iter().any(|replica| replica.node == *node && lacks_vote(replica)));
         Self { voters: voters.len(), absent, voteless }
     }

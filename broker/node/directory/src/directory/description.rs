@@ -11,6 +11,8 @@ use warren_proto::record::SessionId;
 
 use crate::statistics::{Lengths, QueueGauges};
 
+const OPENING: &str = "opening";
+
 /// One replica as its node sees it. Nodes of different builds exchange this, so the field names must not change.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
@@ -25,7 +27,7 @@ pub struct Replica {
     pub voters: Vec<u64>,
     /// The group's learners, as known to this replica.
     pub learners: Vec<u64>,
-    /// Whether this replica may have lost its log, and has no vote until it has caught up.
+    /// Whether this replica may have lost its log, and has no vote until it has caught up. Also set while it is opening.
     pub may_have_lost_log: bool,
     /// Whether it has what could be read from an old or damaged store, although it may have lost its log.
     pub is_salvaged: bool,
@@ -118,6 +120,16 @@ impl Replica {
     /// Whether a forced recovery could go on with this replica.
     pub fn may_survive(&self) -> bool {
         (!self.may_have_lost_log || self.is_salvaged) && self.last_index.is_some()
+    }
+
+    /// The answer for a replica that has not been read from the store.
+    pub fn opening(group: u64, node: u64) -> Self {
+        Self { group, node, role: OPENING.to_owned(), may_have_lost_log: true, ..Self::default() }
+    }
+
+    /// Whether nothing is known of its log yet: it may be intact, or lost.
+    pub fn is_opening(&self) -> bool {
+        self.role == OPENING
     }
 }
 

@@ -266,8 +266,8 @@ impl Handle {
             State::Unopened { needs_actor: false, .. } => return Found::Unopened,
             State::Unopened { has_messages, .. } => {
                 // The leader wakes a replica that it is to add.
-                let is_awaited =
-                    queue.moves().is_some() && environment.io.stored(self.group).is_ok_and(|it| it.is_none());
+                let is_added = queue.moves().is_some() && !queue.founders().contains(&environment.io.node);
+                let is_awaited = is_added && environment.io.stored(self.group).is_ok_and(|it| it.is_none());
                 let is_due = facts.reaches_majority(queue.replicas()) && !is_awaited;
                 let urgency = if *has_messages { Urgency::InUse } else { Urgency::Empty };
                 return Found::Asleep { chore: is_due.then_some(urgency), record: None };
@@ -365,8 +365,7 @@ impl Handle {
                 );
             }
             State::Unopened { .. } if facts.reaches_majority(queue.replicas()) => {
-                let (group, node, role) = (self.group, environment.io.node, "opening".to_owned());
-                drop(answer.send(Replica { group, node, role, may_have_lost_log: true, ..Replica::default() }));
+                drop(answer.send(Replica::opening(self.group, environment.io.node)));
             }
             // Without a majority the sweep never wakes it, and an operator may need to know what it has.
             _ => {

@@ -91,6 +91,7 @@ pub struct Sweep {
     busy: Vec<(Arc<Handle>, u64)>,
     stepped_ms: u64,
     tally: Option<Tally>,
+    has_logged: bool,
 }
 
 /// Groups in the order of their keys.
@@ -151,6 +152,7 @@ impl Sweep {
             busy: Vec::new(),
             stepped_ms: 0,
             tally: None,
+            has_logged: false,
         }
     }
 
@@ -165,8 +167,8 @@ impl Sweep {
             SweepEvent::Look(handle) => {
                 let group = handle.group();
                 // A replica that was removed must not replace the next one of its group.
-                if !handle.is_gone() {
-                    self.handles.insert(group, handle);
+                if !handle.is_gone() && self.handles.insert(group, handle).is_none() && self.pass.1 > 0 {
+                    self.pass.1 += 1;
                 }
                 self.due.insert(group);
             }
@@ -331,9 +333,10 @@ impl Sweep {
         }
         METRICS.queue_replicas.set(self.handles.len() as i64);
         let is_over = !self.has_work();
-        // A few replicas at a time are ordinary life.
+        // A few replicas at a time are ordinary life, and so is opening new queues.
         if let Some(Tally { since_ms, opened, woken }) = self.tally.take_if(|_| is_over)
             && opened + woken > 4 * self.pace.busy_max
+            && (woken > 0 || !std::mem::replace(&mut self.has_logged, true))
         {
             let seconds = now_ms.saturating_sub(since_ms).div_ceil(1_000);
             tracing::info!(opened, woken, seconds, "the sweep has reached all dormant replicas");

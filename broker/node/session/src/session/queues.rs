@@ -30,6 +30,11 @@ pub trait BatchSender {
     fn leader_node(&self, _group: u64) -> Option<u64> {
         None
     }
+
+    /// Whether too few of the queue's replicas can be reached for it to elect a leader.
+    fn is_down(&self, _group: u64) -> bool {
+        false
+    }
 }
 
 /// The output that waits for the client's socket.
@@ -395,12 +400,13 @@ impl Queues {
             entry.dirty = false;
             entry.client.seal(now_ms);
             let is_admitted = self.window.admits(entry, now_ms);
-            let client = &mut entry.client;
+            let (client, mut is_down) = (&mut entry.client, false);
             while is_admitted && let Some(batch) = client.next_send() {
                 let (len, (_, publishes)) = (batch.len(), record::peek(&batch));
                 if let Err(error) = sender.send(group, batch) {
                     client.not_sent(len);
                     self.has_unsent |= error == NotSent::Full;
+                    is_down = error == NotSent::NoLeader && sender.is_down(group);
                     break;
                 }
                 (entry.was_sent, entry.leader) = (true, sender.leader_node(group));
@@ -427,6 +433,9 @@ impl Queues {
                 stream_consumers: client.readers(),
                 is_behind: client.is_behind(),
             };
+            if is_down {
+                self.window.put(entry, Place::Stalled { applied: entry.client.applied() });
+            }
             let before = std::mem::replace(&mut entry.counted, now);
             if now.is_behind && !before.is_behind {
                 self.behind.push_back(group);
@@ -547,6 +556,13 @@ impl BatchSender for Leaders {
             Leader::Local(_) => Some(self.session.node),
             Leader::Remote(node) => Some(*node),
         }
+    }
+
+    fn is_down(&self, group: u64) -> bool {
+        let (queue, up) = (self.view.queue_by_group(group), self.directory.reachable());
+        queue.is_some_and(|queue| {
+            2 * queue.replicas().iter().filter(|node| up.contains(node)).count() <= queue.replicas().len()
+        })
     }
 
     fn resync(&mut self, group: u64, request: Resync) {

@@ -175,6 +175,7 @@ impl QueueReplica {
             Beginning::Opened { first_leader } => {
                 self.dead_letters.warn_if_at_most_once();
                 self.shell.detect_unreachable_members();
+                self.shell.core_mut().seek_group(self.queue.replicas());
                 let is_alone = self.queue.replicas().len() == 1;
                 match first_leader {
                     Some(leader) if leader != self.io.node && !is_alone => {

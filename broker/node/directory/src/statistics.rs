@@ -29,7 +29,7 @@ pub use self::history::{Clock, Reading, Span, Spans};
 pub use self::items::{Item, Items};
 pub use self::metrics::*;
 use self::queues::Queues;
-pub use self::queues::{QueueReport, Reporter, Turnover};
+pub use self::queues::{QueueChanges, QueueReport, Reporter, Turnover};
 pub use self::rows::{ExchangeMetrics, QueueMetrics, RowKind, Sums};
 pub use self::session::{ChannelTally, RoutingOutcome, SIZES, SessionReport, SessionTally};
 use crate::alarms::Alarms;

@@ -187,11 +187,10 @@ impl Admin {
 
     /// Records events, and chooses stand-ins, for as long as the node runs.
     pub async fn watch_events(self) {
-        let led = || -> FxHashSet<GroupId> { self.directory.statistics().led().into_iter().collect() };
         let mut catalog = self.view.catalog();
         let mut seen = self.observe(Arc::new(declared(&catalog)));
-        let mut leads = led();
-        let (mut consumed, mut warnings) = (FxHashSet::default(), Warnings::default());
+        let mut warnings = Warnings::default();
+        self.directory.statistics().take_queue_changes();
         // The metadata at the latest polls, oldest first.
         let mut catalogs: VecDeque<Arc<Catalog>> = VecDeque::new();
         loop {
@@ -209,23 +208,20 @@ impl Admin {
                 tracing::warn!("{text}");
                 self.events.note(kind, text);
             }
-            let leads_now = led();
+            let changes = self.directory.statistics().take_queue_changes();
             // A new queue's first election, which may take some seconds, is not reported.
             let settled = catalogs.front().unwrap_or(&catalog);
-            let taken = leads_now.difference(&leads).filter_map(|group| settled.queue_by_group(*group));
+            let taken = changes.taken_over.iter().filter_map(|group| settled.queue_by_group(*group));
             let taken = taken.map(|queue| queue.resource().to_string()).collect();
             if let Some(text) = took_over(&self.info.name, taken) {
                 self.events.note("leader", text);
             }
-            let consumed_now: FxHashSet<GroupId> = self.directory.statistics().consumed().into_iter().collect();
-            let abandoned: Vec<GroupId> = consumed.difference(&consumed_now).copied().collect();
-            self.note_lost_consumers(&abandoned, &current);
-            consumed = consumed_now;
+            self.note_lost_consumers(&changes.abandoned, &current);
             if catalogs.len() == NEW_QUEUE_POLLS {
                 catalogs.pop_front();
             }
             catalogs.push_back(std::mem::replace(&mut catalog, current));
-            (seen, leads) = (now, leads_now);
+            seen = now;
             self.choose_stand_ins().await;
         }
     }

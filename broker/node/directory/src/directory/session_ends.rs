@@ -20,6 +20,10 @@ use super::{Directory, FANOUT_WIDTH, SessionEvent};
 const PENDING_ENDS_MAX: usize = 65_536;
 /// A notice is repeated at its first, second and fourth retry, and so on. From this one on, the pause stays the same.
 const RETRIES_PAUSE_MAX: u32 = 8;
+/// How many notices of one session are under way. Few clients wait for them, and others wait behind them.
+const WINDOW: usize = FANOUT_WIDTH / 4;
+/// At this retry a notice leaves the window: queues that are down must not keep the session alive in the others.
+const STALLED_AGE: u8 = 2;
 
 /// A "session ended" notice: the queue that it is for, and the session.
 type PendingEnd = (GroupId, SessionId);
@@ -28,11 +32,17 @@ type PendingEnd = (GroupId, SessionId);
 #[derive(Default)]
 pub(super) struct PendingEnds(Mutex<Ends>);
 
+/// How many retries a notice has seen: since it may last have been lost, and in all.
+#[derive(Default)]
+struct Sent {
+    retries: u32,
+    age: u8,
+}
+
 #[derive(Default)]
 struct Ends {
-    /// The notices that were sent, each with the number of retries that it has seen.
-    sent: BTreeMap<PendingEnd, u32>,
-    /// The further queues of the sessions that have used more than [`FANOUT_WIDTH`]. No list is empty.
+    sent: BTreeMap<PendingEnd, Sent>,
+    /// The further queues of the sessions that have used more than [`WINDOW`]. No list is empty.
     waiting: BTreeMap<SessionId, VecDeque<GroupId>>,
 }
 
@@ -61,7 +71,7 @@ impl PendingEnds {
     fn insert(&self, group: GroupId, session: SessionId) {
         let mut ends = self.lock();
         if ends.sent.len() < PENDING_ENDS_MAX {
-            ends.sent.insert((group, session), 0);
+            ends.sent.insert((group, session), Sent::default());
         }
     }
 
@@ -72,31 +82,40 @@ impl PendingEnds {
 
     /// Makes the next retry repeat all notices, because some may have been lost.
     pub(super) fn hurry(&self) {
-        self.lock().sent.values_mut().for_each(|retries| *retries = 0);
+        self.lock().sent.values_mut().for_each(|sent| sent.retries = 0);
+    }
+
+    /// Removes a notice, if it is pending. Returns whether it was the queue's last, and the queue that takes its place.
+    fn remove(&self, group: GroupId, session: SessionId) -> Option<(bool, Option<GroupId>)> {
+        let mut ends = self.lock();
+        let is_in_window = ends.sent.remove(&(group, session))?.age < STALLED_AGE;
+        let is_last = ends.sessions(group).next().is_none();
+        Some((is_last, is_in_window.then(|| ends.next_waiting(session)).flatten()))
     }
 
     /// The notices to repeat at this retry, sorted by queue, and those to send for the first time.
     fn retry(&self) -> (Vec<PendingEnd>, Vec<PendingEnd>) {
         let mut ends = self.lock();
-        let is_due = |(end, retries): (&PendingEnd, &mut u32)| {
-            *retries = retries.wrapping_add(1);
-            (retries.is_power_of_two() || retries.is_multiple_of(RETRIES_PAUSE_MAX)).then_some(*end)
-        };
-        let (due, mut next) = (ends.sent.iter_mut().filter_map(is_due).collect(), Vec::new());
-        // Queues that are down must not keep the session alive in the others.
-        for session in Vec::from_iter(ends.waiting.keys().copied()) {
-            next.extend((0..FANOUT_WIDTH / 8).map_while(|_| Some((ends.next_waiting(session)?, session))));
+        let mut room = BTreeMap::from_iter(ends.waiting.keys().map(|session| (*session, WINDOW)));
+        let (mut due, mut next) = (Vec::new(), Vec::new());
+        for (end, Sent { retries, age }) in &mut ends.sent {
+            (*retries, *age) = (retries.wrapping_add(1), age.saturating_add(1));
+            due.extend((retries.is_power_of_two() || retries.is_multiple_of(RETRIES_PAUSE_MAX)).then_some(*end));
+            room.entry(end.1).and_modify(|room| *room = room.saturating_sub((*age < STALLED_AGE).into()));
+        }
+        for (session, room) in room {
+            next.extend((0..room).map_while(|_| Some((ends.next_waiting(session)?, session))));
         }
         (due, next)
     }
 }
 
 impl Directory {
-    /// Calls [`Directory::end_session_in`] for each of a session's queues, for [`FANOUT_WIDTH`] of them at a time.
+    /// Calls [`Directory::end_session_in`] for each of a session's queues, for a few of them at a time.
     pub fn end_session(&self, groups: impl IntoIterator<Item = GroupId>, session: SessionId) {
         let mut first = VecDeque::from_iter(groups);
-        if first.len() > FANOUT_WIDTH {
-            self.pending_ends.lock().waiting.insert(session, first.split_off(FANOUT_WIDTH));
+        if first.len() > WINDOW {
+            self.pending_ends.lock().waiting.insert(session, first.split_off(WINDOW));
         }
         first.into_iter().for_each(|group| self.end_session_in(group, session));
     }
@@ -165,13 +184,7 @@ impl Directory {
 
     /// Stops resending the end of a local session to a queue, which has acknowledged it.
     pub fn end_acknowledged(&self, group: GroupId, session: SessionId) {
-        let mut ends = self.pending_ends.lock();
-        if ends.sent.remove(&(group, session)).is_none() {
-            return;
-        }
-        let is_last = ends.sessions(group).next().is_none();
-        let next = ends.next_waiting(session);
-        drop(ends);
+        let Some((is_last, next)) = self.pending_ends.remove(group, session) else { return };
         if is_last {
             self.forget(group);
         }
@@ -200,5 +213,25 @@ impl Directory {
                 mailbox.force_send(SessionEvent::Close { reason: reason.into() });
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_window_passes_queues_that_are_down_and_does_not_grow() {
+        let (ends, session, window) =
+            (PendingEnds::default(), SessionId { node: 1, incarnation: 1, id: 1 }, WINDOW as u64);
+        (0..window).for_each(|group| ends.insert(group, session));
+        ends.lock().waiting.insert(session, (window..100 * window).collect());
+        assert_eq!(ends.retry().1, []);
+        let next = ends.retry().1;
+        assert_eq!(next.len(), WINDOW);
+        next.into_iter().for_each(|(group, session)| ends.insert(group, session));
+        assert_eq!(ends.remove(0, session), Some((true, None)), "it has left the window");
+        assert_eq!(ends.retry().1, []);
+        assert_eq!(ends.remove(window, session), Some((true, Some(2 * window))));
     }
 }

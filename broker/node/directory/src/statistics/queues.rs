@@ -76,6 +76,10 @@ pub(super) struct Queues {
     pub(super) vhosts: FxHashMap<VhostName, (TimeSeries<Lengths>, QueueGauges)>,
     /// Those of `queues` that have no leader.
     pub(super) leaderless: FxHashSet<GroupId>,
+    /// Those of `queues` that the next sample looks at. No periodic work goes through the others.
+    sampled: FxHashSet<GroupId>,
+    /// Those of `queues` whose [`Standing`] has changed since it was last asked for, each with what it was then.
+    changed: FxHashMap<GroupId, Standing>,
     pub(super) lengths: TimeSeries<Lengths>,
     pub(super) gauges: QueueGauges,
     /// Message totals since the node started, counting each queue only while this node leads it. Never decreases.
@@ -100,7 +104,27 @@ pub(super) struct QueueState {
     is_dormant: bool,
 }
 
+/// What operators get an event for.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+struct Standing {
+    is_led: bool,
+    is_consumed: bool,
+}
+
+/// See [`Statistics::take_queue_changes`].
+#[derive(Debug, Default)]
+pub struct QueueChanges {
+    /// The queues that this node has begun to lead.
+    pub taken_over: Vec<GroupId>,
+    /// The queues that have lost their last consumer.
+    pub abandoned: Vec<GroupId>,
+}
+
 impl QueueState {
+    fn standing(&self) -> Standing {
+        Standing { is_led: self.last.leads() && !self.queue.is_hidden(), is_consumed: self.last.gauges.consumers > 0 }
+    }
+
     /// What the queue adds to the node's totals.
     fn share(&self) -> (Lengths, QueueGauges) {
         if self.is_chosen && !self.queue.is_hidden() {
@@ -130,6 +154,7 @@ impl Queues {
         let state = self.queues.entry(queue.group).or_insert_with(|| {
             // Counts from before this replica became the leader are the baseline, not a change. A transient queue has
             // had no other leader, so its baseline is zero.
+            self.changed.insert(queue.group, Standing::default());
             let before = report.raft.map(|_| report).unwrap_or_default();
             Box::new(QueueState {
                 queue: queue.clone(),
@@ -165,8 +190,12 @@ impl Queues {
     /// Changes a queue's state, and the totals with it.
     fn update(&mut self, group: GroupId, change: impl FnOnce(&mut QueueState)) {
         let Some(state) = self.queues.get_mut(&group) else { return };
-        let old = state.share();
+        let (old, standing) = (state.share(), state.standing());
         change(state);
+        self.sampled.insert(group);
+        if state.standing() != standing {
+            self.changed.entry(group).or_insert(standing);
+        }
         let (new, vhost) = (state.share(), self.vhosts.entry(state.queue.vhost.clone()).or_default());
         for (lengths, gauges) in [(&mut self.lengths, &mut self.gauges), (&mut vhost.0, &mut vhost.1)] {
             lengths.now.replace(&old.0, &new.0);
@@ -178,15 +207,20 @@ impl Queues {
         self.update(group, |state| state.is_chosen = false);
         self.queues.remove(&group);
         self.leaderless.remove(&group);
+        self.sampled.remove(&group);
+        self.changed.remove(&group);
     }
 
     pub(super) fn sample(&mut self, tick: u64, catalog: &Catalog) {
         self.lengths.sample(tick);
         let are_many = self.queues.len() > HISTORIES_MAX;
-        for queue in self.queues.values_mut() {
-            queue.messages.sample_as(tick, are_many && queue.is_dormant);
-            queue.lengths.sample_as(tick, are_many && queue.is_dormant);
-        }
+        self.sampled.retain(|group| {
+            let Some(queue) = self.queues.get_mut(group) else { return false };
+            let is_brief = are_many && queue.is_dormant;
+            queue.messages.sample_as(tick, is_brief);
+            queue.lengths.sample_as(tick, is_brief);
+            !is_brief
+        });
         self.vhosts.retain(|name, (lengths, _)| {
             lengths.sample(tick);
             catalog.vhost(name).is_some()
@@ -195,6 +229,17 @@ impl Queues {
 }
 
 impl Statistics {
+    /// What has changed since the last call.
+    pub fn take_queue_changes(&self) -> QueueChanges {
+        let (mut queues, mut changes) = (self.queues(), QueueChanges::default());
+        for (group, before) in std::mem::take(&mut queues.changed) {
+            let now = queues.queues.get(&group).map_or(before, |state| state.standing());
+            changes.taken_over.extend((now.is_led && !before.is_led).then_some(group));
+            changes.abandoned.extend((before.is_consumed && !now.is_consumed).then_some(group));
+        }
+        changes
+    }
+
     /// The queues whose replica on this node has reported that it has no leader.
     pub fn leaderless(&self) -> Vec<GroupId> {
         self.queues().leaderless.iter().copied().collect()

@@ -153,18 +153,8 @@ impl Statistics {
         rows
     }
 
-    /// The queues that this node leads.
-    pub fn led(&self) -> Vec<GroupId> {
-        self.groups(|state| state.last.leads() && !state.queue.is_hidden())
-    }
-
     fn groups(&self, is_wanted: fn(&QueueState) -> bool) -> Vec<GroupId> {
         self.queues().queues.iter().filter(|(_, state)| is_wanted(state)).map(|(group, _)| *group).collect()
-    }
-
-    /// The queues whose latest report has consumers.
-    pub fn consumed(&self) -> Vec<GroupId> {
-        self.groups(|state| state.last.gauges.consumers > 0)
     }
 
     /// The statistics of the queues in `groups` that have reported here. An empty `groups` selects all queues.

@@ -527,8 +527,14 @@ impl NodeProcess {
                 self.metadata.on_peer_event(event);
             }
             (Target::Metadata, Letter::OwnerEvent(notice)) => self.owner.notice(notice),
-            (Target::Sweep, Letter::Sweep(event)) => return Ok(self.tell_sweep(event, wall_ms)),
-            (Target::Queue(_), Letter::Begin(queue)) => return Ok(self.begin_transient(queue, wall_ms)),
+            (Target::Sweep, Letter::Sweep(event)) => {
+                self.tell_sweep(event, wall_ms);
+                return Ok(());
+            }
+            (Target::Queue(_), Letter::Begin(queue)) => {
+                self.begin_transient(queue, wall_ms);
+                return Ok(());
+            }
             (Target::Queue(group), Letter::Wake(replica)) => {
                 self.dormant.remove(&group);
                 self.alarms.remove(&group);

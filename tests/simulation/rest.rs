@@ -26,9 +26,10 @@ impl World {
         let holds = |group| {
             let state = node.store.memory().state(group).expect("a healthy store");
             // A dormant replica that was never used has stored nothing.
-            state.map_or(process.dormant.contains_key(&group), |state| {
-                !state.may_have_lost_log && state.unverified_end == 0
-            })
+            state.map_or_else(
+                || process.dormant.contains_key(&group),
+                |state| !state.may_have_lost_log && state.unverified_end == 0,
+            )
         };
         let waits = process.metadata.core().may_have_lost_log()
             || process

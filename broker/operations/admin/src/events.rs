@@ -8,7 +8,6 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use rustc_hash::FxHashSet;
 use warren_admin_api::EventRow;
 use warren_cluster::{GroupId, NodeId};
 use warren_directory::clock;

@@ -43,7 +43,7 @@ impl BackupLeases {
 
     fn check(&self, id: u64, changes: u64, now_ms: u64) -> Option<u64> {
         let mut leases = self.lock();
-        let lease = leases.entry(id).or_insert(Lease::new(now_ms));
+        let lease = leases.entry(id).or_insert_with(|| Lease::new(now_ms));
         // The clock may have been set back.
         lease.until_ms = lease.until_ms.min(now_ms + IDLE_TIMEOUT_MS);
         if now_ms >= lease.until_ms && lease.overdue_at != Some(changes) {

@@ -359,10 +359,9 @@ impl Handle {
                 record.refresh(queue, facts);
                 let (record, queue) = (Dormant::clone(record), queue.clone());
                 drop(inner);
-                drop(
-                    contain(|| record.describe(&queue, environment, in_detail, facts))
-                        .map(|described| answer.send(described)),
-                );
+                if let Ok(described) = contain(|| record.describe(&queue, environment, in_detail, facts)) {
+                    drop(answer.send(described));
+                }
             }
             State::Unopened { .. } if facts.reaches_majority(queue.replicas()) => {
                 drop(answer.send(Replica::opening(self.group, environment.io.node)));

@@ -65,7 +65,6 @@ struct Comparison {
 }
 
 /// What the sweep has done since it last had nothing to open or to wake.
-#[derive(Default)]
 struct Tally {
     since_ms: u64,
     opened: usize,
@@ -234,7 +233,7 @@ impl Sweep {
         for _ in 0..self.pace.openings {
             let Some(group) = self.unopened.pop_first() else { break };
             self.handles[&group].load(&environment, &facts);
-            self.tally.get_or_insert(Tally { since_ms: facts.now_ms, ..Tally::default() }).opened += 1;
+            self.tally(facts.now_ms).opened += 1;
             self.visit(group, &facts);
         }
         for _ in 0..self.pace.visits {
@@ -317,11 +316,15 @@ impl Sweep {
                 let handle = self.handles[&group].clone();
                 handle.wake(&self.environment);
                 self.busy.push((handle, facts.now_ms));
-                self.tally.get_or_insert(Tally { since_ms: facts.now_ms, ..Tally::default() }).woken += 1;
+                self.tally(facts.now_ms).woken += 1;
                 self.visit(group, facts);
                 left -= 1;
             }
         }
+    }
+
+    fn tally(&mut self, now_ms: u64) -> &mut Tally {
+        self.tally.get_or_insert(Tally { since_ms: now_ms, opened: 0, woken: 0 })
     }
 
     fn report(&mut self, now_ms: u64) {

@@ -449,7 +449,7 @@ fn snapshots_are_cut_into_chunks_and_missing_ones_noticed() {
     let mut node = Node::bootstrapped();
     for n in 0..400 {
         let text: String = std::iter::repeat_n('x', 8_000).collect();
-        let arguments = table([format!("comment={text}").as_str()]);
+        let arguments = table([format!("comment={n}{text}").as_str()]);
         node.apply(&Change::DeclareQueue(DeclareQueue { arguments, ..declare(&format!("q{n}")) }));
         node.apply(&Change::Bind(bind("amq.topic", to_queue(&format!("q{n}")), "a.#")));
     }

@@ -502,7 +502,7 @@ fn a_snapshot_of_another_format_is_refused() {
 fn a_large_snapshot_comes_in_chunks() {
     let mut machine = QueueMachine::new(Config::default());
     let session = SessionId { node: 1, incarnation: 1, id: 1 };
-    for index in 1..=1_500 {
+    for index in 1..=2_600 {
         let mut batch = BatchWriter::new(session, (index - 1) * 500 + 1);
         // Messages of one size would be one run of the index.
         for number in 0..500 {

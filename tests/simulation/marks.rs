@@ -15,17 +15,17 @@ pub(crate) const REGRESSIONS: &[(&str, u64)] = &[
     ("a new replica waits until this node has joined", 1),
     ("a leader is reported whose node is down", 3),
     ("a peer is in a different forced recovery epoch", 30),
-    ("CONNECTION_FORCED - the node was cut off from a queue's leader", 390),
+    ("CONNECTION_FORCED - the node was cut off from a queue's leader", 466),
     ("the cluster marked this node down", 16),
     ("the group already exists: the replica is empty", 32),
     ("a target has crashed, or marked this node down", 466),
-    ("a replica started empty", 174),
+    ("a replica started empty", 457),
     ("the queue's replica on this node has crashed", 291),
-    ("a deletion waits for the last replies", 7_000_985),
+    ("a deletion waits for the last replies", 7_001_003),
     ("a snapshot's receiver asks for shared bodies", 22_000_021),
     ("the messages in a part of this log entry are lost", 24_000_042),
     ("an entry is put together from damaged copies", 22_000_285),
-    ("a node without room gives up its entries", 24_000_043),
+    ("a node without room gives up its entries", 24_000_175),
 ];
 
 thread_local! {

@@ -38,11 +38,6 @@ pub mod transport {
 pub mod queue {
     #![allow(clippy::all, clippy::allow_attributes_without_reason, unreachable_pub, reason = "generated code")]
     include!(concat!(env!("OUT_DIR"), "/warren.queue.rs"));
-
-    impl LeaseHolder {
-        /// The consumer of a client that resumes its deliveries fences its predecessor as a bridge's does, under this number.
-        pub const CLIENT: u64 = 0;
-    }
 }
 
 /// Generated from `schema/group.proto`: what dormant replicas compare.

@@ -116,7 +116,6 @@ const KIND_END_HANDOVER: u8 = 28;
 const KIND_MESSAGES_LOST: u8 = 29;
 const KIND_CHANGE_BACKUP: u8 = 30;
 const KIND_PARTS_LOST: u8 = 31;
-const KIND_RECEIPTS: u8 = 32;
 const KIND_ROOM: u8 = 33;
 
 /// How a consumer's session settles messages that were delivered to it.
@@ -438,8 +437,6 @@ pub enum Command<'a> {
         /// What is asked, in the protocol's encoding.
         request: &'a [u8],
     },
-    /// A client has come so far with deliveries that it takes in two steps.
-    Receipts(queue::Receipts),
     /// Asks whether the queue's length limits have room for a body of this size.
     Room(u32),
     /// A consumer's session settles messages.
@@ -689,7 +686,6 @@ impl<'a> Commands<'a> {
             KIND_ATTACH => Command::Attach(queue::Attach::decode(payload).map_err(invalid("attach"))?),
             KIND_CANCEL => Command::Cancel(queue::Cancel::decode(payload).map_err(invalid("cancel"))?),
             KIND_GET => Command::Get(queue::Get::decode(payload).map_err(invalid("get"))?),
-            KIND_RECEIPTS => Command::Receipts(queue::Receipts::decode(payload).map_err(invalid("receipts"))?),
             KIND_ROOM => Command::Room(take_u32(&mut payload, "size")?),
             KIND_PURGE => Command::Purge,
             KIND_STAT => Command::Stat,

@@ -79,7 +79,17 @@ impl Stage {
         ctl(&command.replace("NAME", &self.account.name))
     }
 
-    /// Waits until the queue of a session is deleted.
+    /// Waits until `list_mqtt_sessions` has this row for a client id, or none.
+    #[track_caller]
+    fn await_session(&self, client_id: &str, columns: &str, expected: Option<&str>) {
+        await_some(&format!("the session's {columns} are {expected:?}"), PATIENCE, || {
+            let rows = self.ctl(&format!("-s -p NAME list_mqtt_sessions client_id {columns}")).replace('\t', " ");
+            let row = rows.lines().find_map(|row| row.strip_prefix(client_id)?.strip_prefix(' '));
+            if row == expected { Ok(()) } else { Err(rows.clone()) }
+        });
+    }
+
+    /// Waits until a queue is deleted.
     #[track_caller]
     fn await_no_queue(&self, queue: &str) {
         let mut client = self.amqp();

@@ -47,7 +47,7 @@ fn assert_no_will(cluster: &Cluster, node: usize, subscribers: &mut [&mut Client
     }
 }
 
-/// The names of the queues of persistent sessions and shared subscriptions.
+/// The names of the queues of shared subscriptions.
 fn queues(cluster: &Cluster, node: usize) -> Result<Vec<String>, String> {
     let rows = cluster.rows(node, &["list_queues", "name"])?;
     let names = rows.iter().filter_map(|row| row["name"].as_str()).filter(|name| name.starts_with("mqtt-"));
@@ -86,7 +86,7 @@ fn a_will_is_sent_once_when_its_node_is_killed_and_an_expired_session_loses_its_
     let _survivor = connect(&cluster, 1, &with_will(clean("survivor"), 0));
     let mut watchers = [connect(&cluster, 1, &persistent("watcher")), connect(&cluster, 2, &clean("clean watcher"))];
     watchers.iter_mut().for_each(|watcher| watcher.subscribe("wills", 2));
-    await_queues(&cluster, 1, 3);
+    await_queues(&cluster, 1, 1);
 
     cluster.kill(0);
     for watcher in &mut watchers {
@@ -94,8 +94,7 @@ fn a_will_is_sent_once_when_its_node_is_killed_and_an_expired_session_loses_its_
         wills.sort();
         assert_eq!(wills, ["clean victim", "victim"]);
     }
-    await_queues(&cluster, 1, 1);
-    assert_eq!(queues(&cluster, 1), Ok(vec!["mqtt-subscription-watcherqos1".to_owned()]));
+    await_queues(&cluster, 1, 0);
     cluster.start_node(0);
     assert_no_will(&cluster, 0, &mut watchers.each_mut());
     assert!(!connect(&cluster, 0, &persistent("victim")).is_present);
@@ -225,7 +224,6 @@ fn sessions_retained_messages_and_wills_survive_a_restart_and_a_backup() {
     // This session is connected during the backup, so only the restored one can expire. Its will shows that it has.
     let mut brief = connect(&cluster, 1, &with_will(expiring("brief", 1), 3_600));
     brief.subscribe("news", 1);
-    await_queues(&cluster, 1, 3);
     ctl(&cluster, 0, &["backup", &file]);
     cluster.finish();
 
@@ -234,7 +232,6 @@ fn sessions_retained_messages_and_wills_survive_a_restart_and_a_backup() {
     let _early = connect(&cluster, ALONE, &with_will(clean("early"), 0));
     ctl(&cluster, ALONE, &["restore", &file]);
     assert_state(&cluster, ALONE, &["first", "second"], vec!["wills brief".to_owned()]);
-    await_queues(&cluster, ALONE, 2);
     assert!(!connect(&cluster, ALONE, &persistent("brief")).is_present);
     cluster.finish();
 }

@@ -74,7 +74,8 @@ const ENDED_SESSIONS_MAX: usize = 64;
 /// never gets so far ahead of the replies that it has received.
 pub const REFUSED_WINDOW: u64 = 1 << 16;
 
-/// The consumer number in deliveries that are copies of messages, and answer a call. No session counts so far.
+/// The consumer number in the deliveries of a protocol's machine, which numbers and repeats them itself. No session counts so
+/// far.
 pub const COPIES: u32 = u32::MAX;
 
 /// Approximate overhead of an entry in a BTreeMap, in bytes.
@@ -363,12 +364,17 @@ impl Base {
         out.push(Effect::Reply { session, seq, reply: queue::Reply { kind: Some(kind) } });
     }
 
-    /// Whether a message of the entry at `index` is no repeat of one from another queue. It counts as received from now on.
+    /// Whether a message is a repeat of one from another queue.
+    #[inline]
+    pub fn is_repeat(&self, message: &Stored<'_>) -> bool {
+        !message.is_moved && message.origin.is_some_and(|origin| self.received_origins.contains(&origin))
+    }
+
+    /// Whether a message of the entry at `index` is no such repeat. It counts as received from now on.
     #[inline]
     pub fn is_new(&mut self, message: &Stored<'_>, index: u64) -> bool {
-        let origin = message.origin.filter(|_| !message.is_moved);
-        let is_new = origin.is_none_or(|origin| !self.received_origins.contains(&origin));
-        self.received_origins.record(origin.filter(|_| is_new), index);
+        let is_new = !self.is_repeat(message);
+        self.received_origins.record(message.origin.filter(|_| is_new && !message.is_moved), index);
         is_new
     }
 
@@ -385,7 +391,6 @@ impl Base {
         match command {
             Command::Get(_) => self.reply(slot, seq, ReplyKind::GetEmpty(queue::GetEmpty {}), out),
             Command::Purge => self.reply(slot, seq, ReplyKind::Purged(queue::Purged { count: 0 }), out),
-            Command::Receipts(_) => self.reply(slot, seq, ReplyKind::Unreleased(Box::default()), out),
             Command::Room(_) => self.reply(slot, seq, ReplyKind::Room(queue::Room { is_full: false }), out),
             Command::Settle { .. } | Command::Modify(_) | Command::EarlyReceipts(_) | Command::Fenced(_) => {}
             _ => return false,

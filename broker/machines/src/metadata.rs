@@ -38,7 +38,7 @@ pub use self::checks::{
 };
 pub use self::codec::table as serde_table;
 pub use self::edit::predeclared;
-pub use self::filters::ChangeFilters;
+pub use self::filters::{ChangeFilters, Filters};
 pub use self::layouts::Load;
 pub use self::lease::Lease;
 pub use self::limits::{Limits, USER_LIMITS, VHOST_LIMITS};
@@ -49,7 +49,7 @@ pub use self::objects::{
 };
 pub use self::permission::{Access, Permission, TopicPermission, TopicPermissions};
 pub use self::placement::{BulkPlacer, place, place_hidden_queue, place_replicas};
-pub use self::policy::{ApplyTo, Definition, EffectivePolicies, Policy, SetPolicy};
+pub use self::policy::{ApplyTo, Definition, EffectivePolicies, Policies, Policy, SetPolicy};
 pub use self::queue_rules::QueueRules;
 pub use self::refusal::{Reason, Refusal};
 pub use self::view::{Catalog, Unroutable, View};

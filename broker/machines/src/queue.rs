@@ -29,7 +29,6 @@ mod loss;
 mod messages;
 mod preview;
 mod ready;
-mod receipts;
 mod snapshot;
 mod timeouts;
 
@@ -46,7 +45,6 @@ use self::delayed::DelayedMessages;
 use self::handover::Handover;
 pub use self::preview::{Early, Preview};
 use self::ready::{Message, Ready};
-use self::receipts::Receipts;
 use crate::base::backup::BackupReader;
 use crate::base::block_map::BlockMap;
 use crate::base::snapshot::{Error, Positions, Reader, Writer, ensure};
@@ -148,8 +146,6 @@ pub struct QueueMachine {
     delayed: DelayedMessages,
     receivers: Receivers,
     attribute_index: AttributeIndex,
-    /// `None` until a client that resumes its deliveries has consumed from the queue.
-    receipts: Option<Box<Receipts>>,
     /// When the queue was last used, in milliseconds since 1970. 0 before the first entry, and if the queue does not
     /// expire.
     last_used_ms: u64,
@@ -177,7 +173,6 @@ impl Rules for QueueMachine {
             delayed: DelayedMessages::default(),
             receivers: Receivers::default(),
             attribute_index: AttributeIndex::default(),
-            receipts: None,
             last_used_ms: 0,
             lease: queue::Lease::default(),
             doubted_term: 0,
@@ -291,10 +286,6 @@ impl Rules for QueueMachine {
                 let count = self.purge();
                 self.base.reply(slot, seq, ReplyKind::Purged(queue::Purged { count }), out);
             }
-            Command::Receipts(ref receipts) => {
-                self.record_receipts(slot, receipts);
-                return self.repeat_reply(slot, seq, &command, out);
-            }
             _ => return self.repeat_reply(slot, seq, &command, out),
         }
         true
@@ -318,7 +309,6 @@ impl Rules for QueueMachine {
                 }
             }
             Command::Purge => self.base.reply(slot, seq, ReplyKind::Purged(queue::Purged { count: 0 }), out),
-            Command::Receipts(_) => self.base.reply(slot, seq, ReplyKind::Unreleased(Box::new(self.unreleased())), out),
             Command::Room(size) => {
                 let is_full = self.base.config.settings.refuses_when_full() && self.exceeds_limit(*size, None);
                 self.base.reply(slot, seq, ReplyKind::Room(queue::Room { is_full }), out);
@@ -389,9 +379,6 @@ impl Rules for QueueMachine {
     }
 
     fn admit(&mut self, slot: u32, attach: &mut queue::Attach) {
-        if attach.holder.is_some_and(|holder| holder.bridge == queue::LeaseHolder::CLIENT) {
-            self.receipts.get_or_insert_default();
-        }
         if !attach.is_mover {
             self.record_use();
         }

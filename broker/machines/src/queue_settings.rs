@@ -47,6 +47,8 @@ pub struct Arguments {
     pub age_max_ms: Option<u64>,
     /// The size at which a stream starts a new segment; `None`: the default.
     pub segment_bytes: Option<u64>,
+    /// For a protocol's store, whose parts stand for queues: the encoded `Policies` of its virtual host.
+    pub policies: Box<str>,
 }
 
 impl Arguments {

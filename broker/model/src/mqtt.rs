@@ -9,7 +9,7 @@ pub(crate) mod stored;
 pub mod topic;
 
 /// The quality of service: how often a message may arrive (MQTT 5, section 4.3).
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, serde::Serialize, serde::Deserialize)]
 #[repr(u8)]
 pub enum Qos {
     #[default]

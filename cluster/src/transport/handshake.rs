@@ -17,7 +17,7 @@ use crate::version::Versions;
 
 /// The version of the protocol between nodes. Both ends must speak the same version, so a rolling upgrade cannot change
 /// it. Only unreleased builds speak 1.
-pub(super) const PROTOCOL: u32 = 20;
+pub(super) const PROTOCOL: u32 = 21;
 /// The name that an operator's tool sends in its hello.
 pub(super) const TOOL: &str = "warrenctl";
 

@@ -52,9 +52,9 @@ mod upkeep;
 mod view;
 
 /// The version of the on-disk format. It is raised when older builds could no longer read what this build writes.
-pub const FORMAT_VERSION: u32 = 20;
+pub const FORMAT_VERSION: u32 = 21;
 /// The oldest format that this build reads. Unreleased builds wrote the earlier ones, which have other encodings.
-const FORMAT_VERSION_MIN: u32 = 20;
+const FORMAT_VERSION_MIN: u32 = 21;
 
 const MIB: usize = 1 << 20;
 /// The highest number of memtables of a family. Beyond it, writes wait for the only flush thread.

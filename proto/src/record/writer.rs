@@ -7,9 +7,8 @@ use super::{
     BATCH_HEADER_LEN, COMMAND_HEADER_LEN, Command, KIND_ATTACH, KIND_CALL, KIND_CANCEL, KIND_CHANGE_BACKUP,
     KIND_CONFIGURE, KIND_DELETE, KIND_EARLY_RECEIPTS, KIND_END_HANDOVER, KIND_ENTRIES_LOST, KIND_FENCED, KIND_GET,
     KIND_GRANT, KIND_LEASE, KIND_MESSAGES_LOST, KIND_MODIFY, KIND_NODE_DOWN, KIND_NODE_UNREACHABLE, KIND_PARTS_LOST,
-    KIND_PUBLISH, KIND_PURGE, KIND_READ, KIND_RECEIPTS, KIND_REMOVE_DEAD_LETTERS, KIND_REPLIES_RECEIVED, KIND_RESTORE,
-    KIND_ROOM, KIND_SESSION_DOWN, KIND_SETTLE, KIND_STAT, KIND_TICK, KIND_WRITTEN, NumberRange, Outcome, Publish,
-    SessionId,
+    KIND_PUBLISH, KIND_PURGE, KIND_READ, KIND_REMOVE_DEAD_LETTERS, KIND_REPLIES_RECEIVED, KIND_RESTORE, KIND_ROOM,
+    KIND_SESSION_DOWN, KIND_SETTLE, KIND_STAT, KIND_TICK, KIND_WRITTEN, NumberRange, Outcome, Publish, SessionId,
 };
 use crate::buffer::Append;
 use crate::queue;
@@ -112,7 +111,6 @@ impl BatchWriter {
                 self.bytes.extend_from_slice(request);
                 self.bytes.extend_from_slice(payload);
             }
-            Command::Receipts(receipts) => self.message(KIND_RECEIPTS, receipts),
             Command::Room(size) => {
                 self.header(KIND_ROOM, 4);
                 self.bytes.put_u32_le(*size);

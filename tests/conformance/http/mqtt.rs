@@ -48,7 +48,7 @@ fn mqtt_sessions_are_listed_and_ended() {
     here.subscribe("news/#", 0);
 
     let stored = json!([{"filter": "rooms/+/heat", "qos": 2}, {"filter": "$share/team/jobs/#", "qos": 1}]);
-    let first = json!({"client_id": "a/way", "connected": false, "queue": "mqtt-subscription-a/wayqos1", "subscriptions": stored});
+    let first = json!({"client_id": "a/way", "connected": false, "max_length": 100_000, "subscriptions": stored});
     let second = json!({"client_id": "here", "connected": true, "subscriptions": [{"filter": "news/#", "qos": 0}]});
     let page = json!({"items": [first], "next": "here", "total": 2});
     until(&format!("{sessions}?count=1"), "the first page", |found| has(found, &page));

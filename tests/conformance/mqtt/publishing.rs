@@ -42,12 +42,7 @@ fn a_full_session_refuses_qos_2_before_pubrec_and_still_gets_a_will() {
     let stage = Stage::new();
     stage.ctl(r#"set_policy -p NAME one fullqos1 '{"max-length":1,"overflow":"reject-publish"}'"#);
     stage.subscriber(0, persistent("full"), "t", 2).disconnect();
-    let (mut operator, queue) = (stage.amqp(), "mqtt-subscription-fullqos1");
-    let mut await_len = |len: u32| {
-        operator.until("the queue's length", |client| {
-            Some(client.call(1, &passive(queue))).filter(|found| (found.messages, found.consumers) == (len, 0))
-        });
-    };
+    let await_len = |len: u32| stage.await_session("full", "connected messages_ready", Some(&format!("false {len}")));
     await_len(0);
     let mut client = stage.connect(1, Connect { will: Some(message("t", 2, "will")), ..persistent("publisher") });
     client.publish(message("t", 2, "first"));

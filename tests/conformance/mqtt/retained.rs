@@ -103,8 +103,7 @@ fn a_persistent_session_gets_its_retained_messages_across_connections() {
 
     let mut client = stage.connect(2, persistent("c"));
     assert_eq!(client.answer(), Packet::PubRel(a.id, OK));
-    assert_eq!(client.answer(), Packet::PubRel(c.id, OK), "the id of a message that was replaced is released");
-    for message in [b, d] {
+    for message in [b, c, d] {
         assert_eq!(client.receive(), Publish { dup: true, ..message });
     }
     assert_eq!([(); 2].map(|()| text(&client.receive())), ["e", "later"]);
@@ -163,4 +162,40 @@ fn a_message_that_is_retained_after_the_suback_arrives_once() {
     publisher.publish(retained(message("b", 2, "once")));
     publisher.publish(message("b", 2, "end"));
     expect(&mut stage.connect(2, persistent("c")), &["a/1", "a/2", "once", "end"]);
+}
+
+#[test]
+fn every_subscriber_ends_with_the_retained_value_although_two_clients_write_at_once() {
+    const TOPICS: usize = 200;
+    let stage = Stage::new();
+    for qos in [0, 1] {
+        let filter = format!("{qos}/#");
+        let subscribers = sessions().map(|connect| stage.subscriber(usize::from(qos), connect, &filter, 1));
+        let mut writers = [0, 2].map(|node| stage.connect(node, clean(&format!("writer{node}"))));
+        for nth in 0..TOPICS {
+            for (at, writer) in writers.iter_mut().enumerate() {
+                writer.post(retained(message(&format!("{qos}/{nth}"), qos, at.to_string())));
+            }
+        }
+        let last_values = |client: &mut Client, count| {
+            let all = std::iter::repeat_with(|| client.take()).take(count);
+            std::collections::BTreeMap::from_iter(all.map(|message| (message.topic, message.payload)))
+        };
+        let seen = subscribers.map(|mut subscriber| last_values(&mut subscriber, 2 * TOPICS));
+        let stored = last_values(&mut stage.subscriber(1, clean("late"), &filter, 1), TOPICS);
+        assert!(seen.iter().all(|values| *values == stored));
+    }
+}
+
+#[test]
+fn a_long_run_of_retained_and_other_messages_keeps_its_order() {
+    let stage = Stage::new();
+    let subscribers = sessions().map(|connect| stage.subscriber(0, connect, "t", 0));
+    let mut publisher = stage.publisher();
+    for nth in 0..3_000 {
+        publisher.post(Publish { retain: nth % 700 == 1, ..message("t", 0, nth.to_string()) });
+    }
+    for mut subscriber in subscribers {
+        (0..3_000).for_each(|nth| assert_eq!(text(&subscriber.take()), nth.to_string()));
+    }
 }

@@ -1,9 +1,6 @@
 //! Sessions that outlive their connections, and takeovers.
 
 use super::*;
-use crate::case::counts;
-
-const QUEUE: &str = "mqtt-subscription-cqos1";
 
 #[test]
 fn a_session_keeps_its_subscriptions_and_messages_until_a_clean_start() {
@@ -18,9 +15,10 @@ fn a_session_keeps_its_subscriptions_and_messages_until_a_clean_start() {
         assert!(second.is_present, "a session without a subscription");
         second.subscribe_with("t", at(2), Some(9));
         second.disconnect();
+        stage.await_session("c", "connected", Some("false"));
         (0..3).for_each(|qos| publisher.publish(message("t", qos, "kept")));
         let mut third = resume(2);
-        for qos in QOS {
+        for &qos in &QOS[1..] {
             let got = third.take();
             assert_eq!(
                 (got.qos, got.dup, got.properties.subscription_ids.first().copied()),
@@ -36,7 +34,7 @@ fn a_session_keeps_its_subscriptions_and_messages_until_a_clean_start() {
         ["t", "end"].into_iter().for_each(|topic| publisher.publish(message(topic, 1, topic)));
         expect(&mut new, &["end"]);
         new.disconnect();
-        stage.await_no_queue(QUEUE);
+        stage.await_session("c", "connected", None);
     }
 }
 
@@ -58,13 +56,13 @@ fn a_session_expires_as_connect_or_disconnect_says() {
     let mut client = stage.subscriber(0, lasting(u32::MAX), "t", 1);
     assert_eq!(client.granted.session_expiry_s, Some(86_400));
     client.send(Packet::Disconnect(OK, Properties { session_expiry_s: Some(0), ..Properties::default() }));
-    stage.await_no_queue(QUEUE);
+    stage.await_session("c", "connected", None);
 
     let client = stage.subscriber(1, lasting(1), "t", 1);
     assert!(!client.is_present);
     let began = Instant::now();
     drop(client);
-    stage.await_no_queue(QUEUE);
+    stage.await_session("c", "connected", None);
     assert!(since(began) >= Duration::from_secs(1));
     assert!(!stage.connect(2, lasting(1)).is_present);
 }
@@ -78,7 +76,7 @@ fn a_resumed_session_without_an_expiry_gets_its_messages_and_then_ends() {
     assert!(client.is_present);
     expect(&mut client, &["kept"]);
     client.disconnect();
-    stage.await_no_queue(QUEUE);
+    stage.await_session("c", "connected", None);
 }
 
 #[test]
@@ -143,7 +141,7 @@ fn a_waiting_message_expires_or_says_how_long_it_has_left() {
         publisher.publish(having(message("t", 1, expiry_s.to_string()), |sent| sent.message_expiry_s = Some(expiry_s)));
     }
     let stored = Instant::now();
-    stage.amqp().until("the first message's end", |old| (old.call(1, &passive(QUEUE)).messages == 1).then_some(()));
+    stage.await_session("c", "messages_ready", Some("1"));
     await_some("a whole second", PATIENCE, || {
         (stored.elapsed().as_millis() > 1_001).then_some(()).ok_or_else(String::new)
     });
@@ -153,16 +151,60 @@ fn a_waiting_message_expires_or_says_how_long_it_has_left() {
 }
 
 #[test]
-fn the_packet_id_of_a_message_that_is_dropped_before_its_repeat_is_released() {
+fn what_was_sent_is_repeated_although_it_has_expired_and_what_was_not_is_no_repeat() {
     let stage = Stage::new();
-    let mut client = stage.subscriber(0, persistent("c"), "t", 2);
-    stage.publisher().publish(message("t", 2, "purged"));
-    let id = client.receive().id;
+    let connect = asking(persistent("c"), |asked| asked.receive_max = Some(1));
+    let mut client = stage.subscriber(0, connect.clone(), "t", 2);
+    let mut publisher = stage.publisher();
+    ["done", "sent", "unsent"].into_iter().for_each(|payload| publisher.publish(message("t", 2, payload)));
+    expect(&mut client, &["done"]);
+    let sent = client.receive();
+    stage.await_session("c", "messages_unacknowledged", Some("2"));
     client.disconnect();
-    let mut amqp = stage.amqp();
-    amqp.until("the message's return", |amqp| (counts(amqp, 1, QUEUE) == (1, 0)).then_some(()));
-    stage.ctl(&format!("purge_queue -p NAME {QUEUE}"));
-    assert_eq!(stage.connect(1, persistent("c")).answer(), Packet::PubRel(id, OK));
+    stage.await_session("c", "connected messages_ready", Some("false 1"));
+    let mut client = stage.connect(1, persistent("c"));
+    assert_eq!([(); 2].map(|()| client.receive().dup), [true, false]);
+    client.disconnect();
+    stage.ctl(r#"set_policy -p NAME brief ^mqtt- '{"message-ttl":0,"max-length":0}'"#);
+    stage.await_session("c", "max_length", Some("0"));
+    assert_eq!(stage.connect(2, persistent("c")).receive(), Publish { dup: true, ..sent });
+}
+
+#[test]
+fn an_absent_session_shows_its_limit_and_drops_its_oldest_messages_until_a_policy_lifts_that() {
+    const LIMIT: usize = 100_000;
+    let stage = Stage::new();
+    stage.subscriber(0, persistent("c"), "t", 1).disconnect();
+    let columns = "connected messages_ready max_length messages_dropped";
+    stage.await_session("c", columns, Some("false 0 100000 0"));
+    let (mut old, properties) = (stage.amqp(), amqp::wire::Properties::persistent());
+    old.confirm(1);
+    (0..LIMIT + 2).for_each(|number| old.publish(1, "amq.topic", "t", &properties, number.to_string().as_bytes()));
+    old.confirmed(1);
+    stage.await_session("c", columns, Some("false 100000 100000 2"));
+    stage.ctl(r#"set_policy -p NAME long ^mqtt-subscription-cqos1 '{"max-length":200000}'"#);
+    stage.await_session("c", "max_length", Some("200000"));
+    stage.publisher().publish(message("t", 1, "more"));
+    stage.await_session("c", columns, Some("false 100001 200000 2"));
+    expect(&mut stage.connect(1, persistent("c")), &["2", "3"]);
+}
+
+#[test]
+fn queues_from_rabbitmq_are_a_session_whose_bindings_become_subscriptions() {
+    let stage = Stage::new();
+    let (mut old, queue) = (stage.amqp(), "mqtt-subscription-cqos1");
+    old.call(1, &durable(queue));
+    (0..40).for_each(|nth| _ = old.call(1, &bind(queue, "amq.topic", &format!("t.{nth}"))));
+    let mut publisher = stage.publisher();
+    publisher.publish(message("t/0", 1, "before"));
+    let mut client = stage.connect(0, persistent("c"));
+    assert!(client.is_present);
+    expect(&mut client, &["before"]);
+    client.call(Packet::Unsubscribe(1, vec!["t/1".to_owned()]));
+    ["t/1", "t/2", "t/39"].into_iter().for_each(|topic| publisher.publish(message(topic, 1, topic)));
+    expect(&mut client, &["t/2", "t/39"]);
+    stage.connect(1, clean("c"));
+    stage.await_no_queue(queue);
 }
 
 #[test]

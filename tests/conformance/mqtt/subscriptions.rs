@@ -157,11 +157,48 @@ fn the_members_of_a_shared_subscription_get_each_message_once() {
 }
 
 #[test]
-fn a_clean_session_subscribes_although_no_more_queues_are_allowed() {
+fn only_a_shared_subscription_needs_room_for_a_queue() {
     let stage = Stage::new();
     stage.ctl(r#"set_vhost_limits -p NAME '{"max-queues":0}'"#);
-    stage.subscriber(0, clean("clean"), "t", 1);
-    assert_eq!(stage.connect(0, persistent("c")).subscribe_with("t", at(1), None), Code::QUOTA_EXCEEDED);
+    for connect in sessions() {
+        let mut client = stage.subscriber(0, connect, "t", 1);
+        assert_eq!(client.subscribe_with("$share/g/t", at(1), None), Code::QUOTA_EXCEEDED);
+    }
+}
+
+#[test]
+fn one_packet_has_thousands_of_filters_and_each_gets_its_retained_message() {
+    let stage = Stage::new();
+    let mut publisher = stage.publisher();
+    let topics = Vec::from_iter((0..3_000).map(|nth| format!("thing/{nth}")));
+    for some in topics.chunks(1_000) {
+        some.iter().for_each(|topic| _ = publisher.post(retained(message(topic, 1, "on"))));
+        some.iter().for_each(|_| assert!(matches!(publisher.answer(), Packet::PubAck(_, code) if !code.is_error())));
+    }
+    for connect in sessions() {
+        let mut client = stage.connect(0, connect);
+        let filters = topics.iter().map(|topic| (topic.clone(), at(1))).collect();
+        let answer = client.call(Packet::Subscribe { id: 1, subscription_id: None, filters });
+        assert_eq!(answer, Packet::SubAck(1, vec![Code(1); topics.len()]));
+        let got = std::iter::repeat_with(|| client.take()).filter(|message| message.retain);
+        assert!(got.take(topics.len()).map(|message| message.topic).eq(topics.iter().cloned()));
+    }
+}
+
+#[test]
+fn dead_letters_for_other_devices_arrive_once_and_do_not_go_round() {
+    let stage = Stage::new();
+    stage.ctl(
+        r#"set_policy -p NAME dead ^mqtt-subscription-away '{"max-length":0,"dead-letter-exchange":"amq.topic"}'"#,
+    );
+    stage.subscriber(0, persistent("away"), "t", 1).disconnect();
+    stage.await_session("away", "connected", Some("false"));
+    let mut client = stage.subscriber(2, persistent("here"), "t", 1);
+    stage.publisher().publish(message("t", 1, "first"));
+    expect(&mut client, &["first", "first"]);
+    stage.await_session("away", "messages_dropped", Some("2"));
+    stage.publisher().publish(message("t", 1, "second"));
+    expect(&mut client, &["second", "second"]);
 }
 
 #[test]

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use warren_model::message;
-use warren_mqtt::wire::SavedSession;
+use warren_mqtt::wire::Saved;
 use warren_proto::backup::Message;
 
 use super::promises::number_in;
@@ -34,11 +34,10 @@ impl Stored {
         let mut missing = self.clone();
         for Message { state, payload } in messages {
             let state = state.clone().unwrap_or_default();
-            if let Ok(session) = <SavedSession as prost::Message>::decode(&state.own[..])
-                && !state.own.is_empty()
-            {
+            let saved = <Saved as prost::Message>::decode(&state.own[..]).map_err(|error| error.to_string())?;
+            if let Some(session) = saved.session {
                 missing.client_ids.remove(&session.client_id);
-            } else if let Some(read) = message::Message::read(payload).ok().filter(|_| state.reason == 0) {
+            } else if let Some(read) = message::Message::read(payload).ok().filter(|_| saved.retained_by.is_some()) {
                 let number = number_in(&read.body(payload));
                 missing.retained.retain(|key, least| key != read.stored.routing_key || number < Some(*least));
             }

@@ -90,6 +90,11 @@ impl Base {
         self.backups.keys().copied()
     }
 
+    /// The machines of the snapshots that have to get what arrives.
+    pub fn open_backups<M: Rules>(&mut self) -> impl Iterator<Item = &mut M> {
+        self.backups.values_mut().filter(|snapshot| !snapshot.is_closed).map(|snapshot| snapshot.queue.expect_mut())
+    }
+
     pub fn backup_state(&self, backup: u64) -> Option<BackupState> {
         let BackupSnapshot { opened, is_closed, queue } = self.backups.get(&backup)?;
         Some(BackupState {

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use warren_model::name::{ExchangeName, RoutingKey};
+use warren_model::name::{ExchangeName, QueueName, RoutingKey};
 use warren_proto::record::{Exit, NumberRange};
 
 use super::snapshot::NUMBER_MAX;
@@ -67,6 +67,8 @@ pub struct Route {
     pub routing_key: Option<RoutingKey>,
     /// Whether it is sent again if a target refuses it.
     pub is_at_least_once: bool,
+    /// For a message that has died in a part of a protocol's store: the queue that this part stands for.
+    pub queue: Option<QueueName>,
 }
 
 impl Config {
@@ -76,6 +78,7 @@ impl Config {
             exchange: self.settings.dead_letter_exchange.clone(),
             routing_key: self.settings.dead_letter_routing_key.clone(),
             is_at_least_once: self.settings.is_at_least_once(),
+            queue: None,
         }
     }
 }
@@ -108,9 +111,9 @@ impl Base {
     }
 
     /// Makes a dead letter of a message that is counted in its entry. Returns its number.
-    pub fn send_on(&mut self, log_ref: LogRef) -> u64 {
-        let (number, reason, time_ms) = (self.dead_letters.next(), Reason::Expired, self.now_ms);
-        self.dead_letters.push(DeadLetter { log_ref, reason, time_ms, failed: 0, modified: None }, self.config.route());
+    pub fn send_on(&mut self, log_ref: LogRef, reason: Reason, route: Route) -> u64 {
+        let (number, time_ms) = (self.dead_letters.next(), self.now_ms);
+        self.dead_letters.push(DeadLetter { log_ref, reason, time_ms, failed: 0, modified: None }, route);
         number
     }
 

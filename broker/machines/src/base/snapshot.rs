@@ -30,7 +30,7 @@ use super::consumers::Consumer;
 use super::live_entries::LiveEntries;
 use super::{Base, Config, ENDED_SESSIONS_MAX, MessageMachine, Rules, Session};
 
-const FORMAT: u8 = 8;
+const FORMAT: u8 = 9;
 const CHUNK_LEN_MAX: usize = 1 << 20;
 /// The highest number that a snapshot may contain. Real counters never get near it, and numbers that continue from it
 /// cannot overflow.

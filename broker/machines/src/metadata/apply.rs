@@ -190,7 +190,7 @@ fn perform_allowed(mut edit: Edit<'_>, change: Change) -> Result<Outcome, Refusa
                 return Err(Refusal::Malformed("a store without replicas"));
             }
             if !edit.catalog.space(&vhost)?.stores.contains_key(&name) {
-                edit.add_store(vhost, name, placement);
+                edit.add_store(vhost, name, placement, edit.id);
             }
         }
         Change::DeleteQueue { group } => edit.end_queue(group),

@@ -1,5 +1,6 @@
 //! Mutations of the [`Catalog`]. Each keeps the indexes consistent, emits effects and cascades to dependent objects.
 
+use super::policy::Policies;
 use std::sync::Arc;
 
 use warren_model::exchange::{self, Target};
@@ -99,7 +100,7 @@ impl Edit<'_> {
         self.apply_policies(vhost);
     }
 
-    /// Reapplies a vhost's policies to all its queues and exchanges.
+    /// Reapplies a vhost's policies to all its queues, stores and exchanges.
     fn apply_policies(&mut self, vhost: &str) {
         let Some(space) = self.catalog.vhosts.get_mut(vhost) else {
             return;
@@ -116,6 +117,12 @@ impl Edit<'_> {
         let exchanges: Vec<_> = exchanges.collect();
         for exchange in exchanges {
             space.exchanges.insert(exchange.name.clone(), Arc::new(exchange));
+        }
+        let policies = Policies::encode(space.policies.values());
+        for known in Vec::from_iter(self.catalog.stores(vhost).filter(|it| it.settings.policies != policies).cloned()) {
+            let settings = Arguments { policies: policies.clone(), ..known.settings.clone() };
+            let store = self.replace_queue(Queue { settings, configured: self.id, ..Queue::clone(&known) });
+            self.out.push(Effect::QueueConfigured(store));
         }
         for (known, policies) in queues {
             let settings = policies.settings(known.kind, &known.arguments.unpack());
@@ -215,10 +222,11 @@ impl Edit<'_> {
         self.routes_changed();
     }
 
-    pub(super) fn add_store(&mut self, vhost: VhostName, name: QueueName, placement: Placement) {
+    pub(super) fn add_store(&mut self, vhost: VhostName, name: QueueName, placement: Placement, configured: u64) {
         if let Some(space) = self.catalog.vhosts.get_mut(&*vhost) {
             space.stores.insert(name.clone(), self.id);
-            self.add_hidden_queue(Queue::store(self.id, vhost, &name, placement));
+            let policies = Policies::encode(space.policies.values());
+            self.add_hidden_queue(Queue { configured, ..Queue::store(self.id, vhost, &name, placement, policies) });
         }
     }
 

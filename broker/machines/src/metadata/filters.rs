@@ -1,7 +1,8 @@
-//! The filters of an inbox: the binding keys that a node's sessions subscribe to.
+//! The filters of an inbox or a protocol's store: the binding keys that its sessions subscribe to.
 //!
-//! An inbox's few bindings may be wider than its subscriptions. Routing narrows them with the filters, so every node knows
-//! whether anybody wants a message. Unlike a binding, a filter takes little more than its text, and many change at once.
+//! An inbox's few bindings may be wider than its subscriptions, and a store has no bindings. Routing goes by the filters, so
+//! every node knows whether anybody wants a message. Unlike a binding, a filter takes little more than its text, and many
+//! change at once.
 
 use std::ops::Bound;
 
@@ -9,18 +10,20 @@ use imbl::OrdSet;
 use serde::{Deserialize, Serialize};
 use warren_model::exchange::Work;
 use warren_model::exchange::patterns::{self, SEARCH_STEPS};
-use warren_model::name::RoutingKey;
+use warren_model::name::{ExchangeName, RoutingKey};
 use warren_proto::GroupId;
 
-/// A search gives up after this many prefixes, and the inbox gets the message. No key of eight words needs so many.
+/// A search gives up after this many prefixes, and the queue gets the message. No key of eight words needs so many.
 const PREFIXES_MAX: usize = 1 << 10;
 
-/// Adds filters to an inbox, and removes others.
+/// Adds filters to an inbox or a store, and removes others.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ChangeFilters {
     pub group: GroupId,
-    /// The inbox numbers its changes. One that arrives after a later one is ignored.
+    /// The queue numbers its changes. One that arrives after a later one is ignored.
     pub number: u64,
+    /// For a store: the exchange whose messages the filters are for.
+    pub exchange: Option<ExchangeName>,
     pub added: Vec<RoutingKey>,
     pub removed: Vec<RoutingKey>,
 }
@@ -30,16 +33,19 @@ impl ChangeFilters {
     pub const KEYS_MAX: usize = 512;
 }
 
+/// What the changes of one queue have left.
 #[derive(Clone, Default)]
-pub(super) struct Filters {
-    number: u64,
-    keys: OrdSet<RoutingKey>,
+pub struct Filters {
+    /// That of the latest change.
+    pub number: u64,
+    pub(super) exchange: Option<ExchangeName>,
+    pub keys: OrdSet<RoutingKey>,
 }
 
 impl Filters {
     pub(super) fn apply(&mut self, change: ChangeFilters) {
         if change.number >= self.number {
-            self.number = change.number;
+            (self.number, self.exchange) = (change.number, change.exchange);
             self.keys.extend(change.added);
             change.removed.iter().for_each(|key| drop(self.keys.remove(key)));
         }
@@ -50,7 +56,7 @@ impl Filters {
         let mut keys = self.keys.iter().cloned();
         (0..=self.keys.len() / ChangeFilters::KEYS_MAX).map(move |_| {
             let added = keys.by_ref().take(ChangeFilters::KEYS_MAX).collect();
-            ChangeFilters { group, number: self.number, added, removed: Vec::new() }
+            ChangeFilters { group, number: self.number, exchange: self.exchange.clone(), added, removed: Vec::new() }
         })
     }
 
@@ -119,7 +125,7 @@ mod tests {
             key in "((a|ab|[*]|#|)[.]){0,3}(a|ab|[*]|#|)",
         ) {
             let expected = keys.iter().any(|filter| patterns::matches(filter, &key));
-            let filters = Filters { number: 0, keys: keys.into_iter().map(RoutingKey::from).collect() };
+            let filters = Filters { keys: keys.into_iter().map(RoutingKey::from).collect(), ..Filters::default() };
             prop_assert_eq!(filters.matches(&key, &Work::default()), expected);
         }
     }

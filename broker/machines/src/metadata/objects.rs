@@ -164,8 +164,15 @@ impl Queue {
     }
 
     /// A protocol's store.
-    pub(super) fn store(group: GroupId, vhost: VhostName, name: &str, placement: Placement) -> Self {
+    pub(super) fn store(
+        group: GroupId,
+        vhost: VhostName,
+        name: &str,
+        placement: Placement,
+        policies: Box<str>,
+    ) -> Self {
         let settings = Arguments {
+            policies,
             dead_letter_strategy: DeadLetterStrategy::AtLeastOnce,
             overflow: Overflow::RejectPublish,
             ..Arguments::default()

@@ -153,6 +153,32 @@ impl fmt::Debug for Policy {
     }
 }
 
+/// A vhost's policies for classic queues, as a protocol's store gets them in [`Arguments::policies`].
+#[derive(Clone, Debug, Default)]
+pub struct Policies(Vec<Arc<Policy>>);
+
+impl Policies {
+    /// Empty if none of the vhost's policies is for classic queues.
+    pub(super) fn encode<'a>(all: impl Iterator<Item = &'a Arc<Policy>>) -> Box<str> {
+        let sets = Vec::from_iter(all.map(|policy| &policy.set).filter(|set| set.apply_to.takes_queue(Kind::Classic)));
+        if sets.is_empty() { Box::default() } else { serde_json::json!(sets).to_string().into() }
+    }
+
+    pub fn decode(encoded: &str) -> Self {
+        let sets: Vec<SetPolicy> = serde_json::from_str(encoded).unwrap_or_default();
+        Self(sets.into_iter().map(|set| Arc::new(Policy::new(set))).collect())
+    }
+
+    pub fn count(&self) -> usize {
+        self.0.len()
+    }
+
+    /// The settings that they would give a classic queue with this name.
+    pub fn settings(&self, name: &str) -> Arguments {
+        EffectivePolicies::for_queue(self.0.iter(), Kind::Classic, name).settings(Kind::Classic, &Table::new())
+    }
+}
+
 /// The policies that apply to one queue or exchange.
 #[derive(Clone, Debug, Default)]
 pub struct EffectivePolicies {

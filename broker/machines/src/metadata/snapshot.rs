@@ -80,6 +80,7 @@ enum Row {
         group: GroupId,
         vhost: VhostName,
         placement: Placement,
+        configured: u64,
         skipped_entries: Vec<u64>,
     },
     /// With its [number](super::Binding::number).
@@ -169,8 +170,8 @@ pub(super) fn write(catalog: &Catalog) -> Vec<Bytes> {
     }
     write_queues(catalog, &mut out);
     for store in catalog.vhosts.keys().flat_map(|vhost| catalog.stores(vhost)) {
-        let Queue { group, vhost, name, placement, skipped_entries, .. } = Queue::clone(store);
-        out.push(Row::Store { group, vhost, name, placement, skipped_entries });
+        let Queue { group, vhost, name, placement, configured, skipped_entries, .. } = Queue::clone(store);
+        out.push(Row::Store { group, vhost, name, placement, configured, skipped_entries });
     }
     for binding in catalog.vhosts.values().flat_map(|space| space.bindings.values()) {
         out.push(Row::Binding(binding.to_bind(), binding.number));
@@ -368,10 +369,10 @@ fn read_row(catalog: &mut Catalog, row: Row) -> Result<(), Error> {
             let queue = Queue { group, name, placement: with_epoch(model.placement.clone(), epoch), ..model };
             read_row(edit.catalog, queue_row(&queue))?;
         }
-        Row::Store { group, vhost, name, placement, skipped_entries } => {
+        Row::Store { group, vhost, name, placement, configured, skipped_entries } => {
             edit.catalog.space(&vhost)?;
             edit.id = group;
-            edit.add_store(vhost, name, placement);
+            edit.add_store(vhost, name, placement, configured);
             let store = edit.catalog.queue_by_group(group).cloned().ok_or(Error::Order)?;
             edit.skip_entries(&store, skipped_entries);
         }

@@ -202,7 +202,7 @@ pub struct Catalog {
     pub(super) bridge_leases: OrdMap<u64, BridgeLease>,
     pub(super) vhosts: OrdMap<VhostName, VhostContents>,
     pub(super) groups: OrdMap<GroupId, Arc<Queue>>,
-    /// The filters of each inbox.
+    /// The filters of each inbox and store.
     pub(super) filters: OrdMap<GroupId, Filters>,
     /// Exclusive queues by owner.
     pub(super) exclusive: OrdSet<(SessionId, GroupId)>,
@@ -499,6 +499,7 @@ impl Catalog {
                     Some(group) if arrival.delay_ms().is_some() => found.push(Target::Queue(group)),
                     _ => {
                         matcher.matches(arrival, &mut found);
+                        found.extend(self.filters_on(space, &exchange.name).map(|(store, _)| Target::Queue(store)));
                         self.narrow_to_filters(arrival, &mut found);
                         if matches!(matcher, Matcher::LocalRandom(_)) {
                             self.choose_local(arrival, &mut found);
@@ -534,7 +535,26 @@ impl Catalog {
             .collect())
     }
 
-    /// Removes the inboxes in which nobody subscribes to the message.
+    pub fn filters(&self, group: GroupId) -> Option<&Filters> {
+        self.filters.get(&group)
+    }
+
+    /// The filters that the protocols' stores have on an exchange, in place of bindings.
+    pub fn stored_filters<'a>(&'a self, vhost: &str, exchange: &'a str) -> impl Iterator<Item = &'a Filters> {
+        let space = self.vhosts.get(vhost).into_iter();
+        space.flat_map(move |space| self.filters_on(space, exchange)).map(|(_, filters)| filters)
+    }
+
+    fn filters_on<'a>(
+        &'a self,
+        space: &'a VhostContents,
+        exchange: &'a str,
+    ) -> impl Iterator<Item = (GroupId, &'a Filters)> {
+        let all = space.stores.values().filter_map(|store| Some((*store, self.filters.get(store)?)));
+        all.filter(move |(_, filters)| filters.exchange.as_deref() == Some(exchange))
+    }
+
+    /// Removes the inboxes and stores in which nobody subscribes to the message.
     fn narrow_to_filters(&self, arrival: &RoutingInput<'_>, targets: &mut Vec<Target>) {
         if self.filters.is_empty() {
             return;

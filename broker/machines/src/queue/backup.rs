@@ -31,18 +31,10 @@ impl QueueMachine {
         queue
     }
 
-    fn open_backups(&mut self) -> impl Iterator<Item = &mut Self> {
-        self.base
-            .backups
-            .values_mut()
-            .filter(|snapshot| !snapshot.is_closed)
-            .map(|snapshot| snapshot.queue.expect_mut())
-    }
-
     /// Adds a message that has arrived in the queue to the open snapshots.
     #[cold]
     pub(super) fn add_to_backups(&mut self, log_ref: LogRef, priority: Option<u8>, expires_ms: u64) {
-        for queue in self.open_backups() {
+        for queue in self.base.open_backups::<Self>() {
             let seq = queue.ready.push(log_ref, priority);
             queue.attribute_index.add(seq, Attributes { expires_ms, ..Attributes::default() });
             queue.base.live_entries.restore(log_ref.index, 1);
@@ -56,7 +48,7 @@ impl QueueMachine {
         else {
             return;
         };
-        for queue in self.open_backups() {
+        for queue in self.base.open_backups::<Self>() {
             queue.base.dead_letters.push(letter.clone(), route.clone());
             queue.base.live_entries.restore(letter.log_ref.index, 1);
         }

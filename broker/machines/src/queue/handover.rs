@@ -30,7 +30,6 @@ use warren_proto::record::{Exit, SessionId};
 
 use super::ready::Message;
 use super::{QueueMachine, Unacked};
-use crate::base::sessions::disconnect;
 use crate::base::{Effect, Leaving, LogRef, Rules as _};
 
 /// The largest lease, in messages. It bounds the work of a handover, and how many messages one can mark as redelivered
@@ -203,7 +202,6 @@ impl QueueMachine {
             if has_receipt {
                 overtaken = priority;
             } else if let Some(mut message) = self.ready.remove(seq) {
-                self.receipts.iter_mut().filter(|_| is_unknown).for_each(|it| _ = it.returned.insert(seq));
                 if handover.is_purged {
                     self.attribute_index.mark_not_ready(seq);
                     self.attribute_index.remove(seq);
@@ -216,11 +214,6 @@ impl QueueMachine {
                 }
                 self.ready.requeue(seq, message);
             }
-        }
-        if !handover.leased.is_empty() {
-            // The connection of a client that resumes its deliveries must not get a message twice, so one that may have messages without a receipt has to end.
-            let resumed = self.base.consumers.of_bridge(queue::LeaseHolder::CLIENT).into_keys();
-            disconnect(self, resumed.filter(|slot| self.receivers[*slot].unfenced_term > 0).collect(), out);
         }
         self.expire();
         self.deliver_ready(out);

@@ -184,11 +184,11 @@ impl QueueMachine {
         let dead_letter = origin.filter(Origin::is_dead_letter);
         let counts_dead_letters = dead_letter.is_none() && self.base.config.settings.is_at_least_once();
         let dead_letters = if counts_dead_letters { self.base.dead_letters.len() } else { 0 };
-        let is_from_store = dead_letter.is_some_and(|origin| origin.group & Origin::STORE != 0);
-        let (more_len, more_bytes) = if is_from_store { STORE_OVERSHOOT } else { (0, 0) };
-        let len = (self.ready.len() + self.delayed.len() + dead_letters) as u64;
-        // An empty queue takes such a dead letter however large it is, or it would hold up those behind it for ever.
         let is_retried = dead_letter.is_some_and(|origin| origin.group & Origin::RETRIED != 0);
+        let is_from_store = dead_letter.is_some_and(|origin| origin.group & Origin::STORE != 0);
+        let (more_len, more_bytes) = if is_from_store && is_retried { STORE_OVERSHOOT } else { (0, 0) };
+        let len = (self.ready.len() + self.delayed.len() + dead_letters) as u64;
+        // An empty queue takes a retried dead letter however large it is, or it would hold up those behind it for ever.
         let bytes = if is_retried && len == 0 { 0 } else { self.attribute_index.ready_size() + u64::from(size) };
         len_max.is_some_and(|max| len >= max.saturating_add(more_len))
             || bytes_max.is_some_and(|max| bytes > max.saturating_add(more_bytes))
@@ -346,16 +346,7 @@ impl QueueMachine {
         let Settlement { outcome, until_ms } = settlement.into();
         let is_failed = matches!(outcome, Outcome::Discard | Outcome::Reject);
         let Self {
-            base,
-            unacked,
-            unacked_bytes,
-            ready,
-            delayed,
-            receivers,
-            attribute_index,
-            acked_by_sessions,
-            receipts,
-            ..
+            base, unacked, unacked_bytes, ready, delayed, receivers, attribute_index, acked_by_sessions, ..
         } = self;
         let Base { sessions, consumers, live_entries, totals, dead_letters, config, now_ms, local_totals, .. } = base;
         let now_ms = *now_ms;
@@ -386,7 +377,6 @@ impl QueueMachine {
                 }
                 Outcome::Discard | Outcome::Decline => Some(Reason::Rejected),
                 Outcome::Reject | Outcome::Release => {
-                    receipts.iter_mut().for_each(|it| _ = it.returned.insert(seq));
                     // The delivery limit is checked only when a delivery fails. So a lowered limit affects a message at
                     // its next failure.
                     match is_failed && failed > limit {
@@ -461,7 +451,6 @@ impl QueueMachine {
         self.attribute_index.mark_not_ready(seq);
         self.base.totals.delivered += 1;
         self.base.totals.redelivered += u64::from(unacked.acquired > 0);
-        self.receipts.iter_mut().for_each(|it| _ = it.returned.remove(&seq));
         self.add_unacked(seq, unacked);
     }
 

@@ -7,7 +7,7 @@ use crate::base::snapshot::{Error, Positions, Reader, Writer, ensure};
 
 impl QueueMachine {
     pub(super) fn write(&self, out: &mut Writer, positions: &Positions) {
-        out.put((self.last_used_ms, self.next_timeout_ms, &self.receipts));
+        out.put((self.last_used_ms, self.next_timeout_ms));
         out.put((self.lease.messages, self.lease.speculates, self.doubted_term, &self.handover));
         self.write_messages(out);
         self.base.session_slots.values().for_each(|slot| out.put(self.receivers[*slot]));
@@ -20,7 +20,7 @@ impl QueueMachine {
     }
 
     pub(super) fn read_all(&mut self, input: &mut Reader<'_>) -> Result<(), Error> {
-        (self.last_used_ms, self.next_timeout_ms, self.receipts) = input.take()?;
+        (self.last_used_ms, self.next_timeout_ms) = input.take()?;
         (self.lease.messages, self.lease.speculates, self.doubted_term, self.handover) = input.take()?;
         self.read_messages(input)?;
         self.read_holders(input)?;

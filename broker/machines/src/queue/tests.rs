@@ -28,26 +28,16 @@ const EXPIRED_MAX: usize = Bounds::DEFAULT.expired_max;
 #[test]
 fn the_machine_answers_as_the_scripts_say() {
     let files = "deliver settle sessions end limits outcomes retry expiry dead_letters \
-                 priorities single_active timeouts configure allowances link_credit handover receipts";
+                 priorities single_active timeouts configure allowances link_credit handover";
     files.split(' ').for_each(|name| table::check_file(&format!("queue/tests/cases/{name}.txt")));
 }
 
-fn push_own(batch: &mut BatchWriter, words: &[&str]) {
-    let numbers = table::ranges(words[1]).into_iter().flat_map(NumberRange::numbers).collect();
-    batch.push(&Command::Receipts(match words[0] {
-        "pubrec" => queue::Receipts { received: numbers, completed: Vec::new() },
-        "pubcomp" => queue::Receipts { received: Vec::new(), completed: numbers },
-        unknown => panic!("no command {unknown:?}"),
-    }));
+fn push_own(_: &mut BatchWriter, words: &[&str]) {
+    panic!("no command {:?}", words[0]);
 }
 
-fn describe_own(reply: &ReplyKind) -> Option<String> {
-    let ReplyKind::Unreleased(unreleased) = reply else { return None };
-    let queue::Unreleased { received, dropped } = &**unreleased;
-    Some(
-        format!("Received {received:?}")
-            + &if dropped.is_empty() { String::new() } else { format!(", dropped {dropped:?}") },
-    )
+fn describe_own(_: &ReplyKind) -> Option<String> {
+    None
 }
 
 fn summary(_: &QueueMachine) -> String {

@@ -94,9 +94,12 @@ impl Outgoing {
     }
 }
 
-/// Whether the stored message is from an MQTT publisher that has set the retain flag.
-pub fn is_retained(stored: &warren_proto::record::Stored<'_>) -> bool {
-    format::own_envelope(stored).is_some_and(|envelope| envelope.retain)
+/// The `qos`, `retain` and `client_id` that [`Outgoing`] would have, without the work of a conversion.
+pub fn publisher_of<'a>(stored: &warren_proto::record::Stored<'a>) -> (Qos, bool, &'a [u8]) {
+    match format::own_envelope(stored) {
+        Some(Envelope { qos, retain, client_id, .. }) => (qos, retain, client_id),
+        None => (if stored.persistent { Qos::ExactlyOnce } else { Qos::AtMostOnce }, false, &[]),
+    }
 }
 
 #[cfg(test)]

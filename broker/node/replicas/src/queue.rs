@@ -39,9 +39,9 @@ pub use schedule::{Deadline, WakeSchedule};
 /// The settings for a new state machine: those from the queue's declaration, since they never change. Policies come
 /// later, through the log.
 pub fn declared(queue: &Queue) -> machine::Config {
-    // These have no policy, and their settings never change.
+    // These have no arguments.
     if queue.is_hidden() || queue.is_inbox() {
-        return config(queue);
+        return machine_config(queue, Arguments { policies: Box::default(), ..queue.settings.clone() });
     }
     machine_config(queue, Arguments::read(queue.kind, &queue.arguments.unpack()))
 }

@@ -151,7 +151,7 @@ impl Publish {
 }
 
 /// The options of a subscription, as the byte in SUBSCRIBE.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct Options {
     pub qos: Qos,
     pub no_local: bool,

@@ -10,7 +10,8 @@ const MQTT_CONNECTIONS: &str = "client_id conn_name connection_state clean_sess 
     exchange prefetch messages_unconfirmed messages_unacknowledged user_property ssl_login_name";
 
 const MQTT_SESSIONS: &str = "client_id connected node connection disconnected_at expiry_s expires_at has_will \
-    queue subscription_count subscriptions";
+    subscription_count subscriptions messages_ready messages_unacknowledged message_bytes_ready max_length \
+    max_length_bytes messages_dropped";
 
 const RETAINED_MESSAGES: &str = "topic routing_key bytes expires_at";
 

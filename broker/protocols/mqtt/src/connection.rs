@@ -1,12 +1,11 @@
 //! One connection: decodes packets, passes the session's events on, and ends with the standard's codes.
 //!
-//! CONNECT, SUBSCRIBE and UNSUBSCRIBE are [jobs](job), which wait for the cluster. Acknowledgements and pings overtake a
-//! job, and all other packets stay in the input until it is done.
+//! CONNECT, SUBSCRIBE, UNSUBSCRIBE and some publishes are [jobs](job), which wait for the cluster. Acknowledgements and pings
+//! overtake a job, and all other packets stay in the input until it is done.
 
 use std::sync::Arc;
 
 use bytes::BytesMut;
-use warren_directory::metadata::LAG_POLL_MS;
 use warren_directory::statistics::ClientGauges;
 use warren_machines::client::ChannelId;
 use warren_model::name::{ClientId, RoutingKey};
@@ -14,9 +13,7 @@ use warren_session::session::describe::{Details, DeviceInfo};
 use warren_session::session::life::SHUTDOWN;
 use warren_session::session::{Buffered, End, Event, Name, Parcel, Protocol, Reason, Refusal, Session};
 
-use self::call::Page;
 use self::deliver::Deliveries;
-use self::held::Held;
 use self::job::{Awaits, Job};
 use self::publish::Publishes;
 use self::retained::Retained;
@@ -29,7 +26,7 @@ use crate::wire::{Status, answer::Kind as Answer};
 mod call;
 mod connect;
 mod deliver;
-mod held;
+mod imported;
 mod job;
 mod publish;
 mod retained;
@@ -38,11 +35,10 @@ mod subscribe;
 /// The size limit for all packets after CONNECT but PUBLISH.
 const CONTROL_SIZE_MAX: u32 = 1 << 20;
 
-/// The numbers of the orders that can wait for their answers at the same time.
+/// The numbers of the requests that can wait for their answers at the same time.
 const JOB: u8 = 0;
 const LOOKUP: u8 = 1;
-const RECEIPTS: u8 = 2;
-const PENDING: u8 = 3;
+const SETTLE: u8 = 2;
 
 /// The protocol state of one client connection.
 pub struct Connection {
@@ -60,12 +56,10 @@ pub struct Connection {
     job: Option<Box<Job>>,
     /// Set from CONNACK until the client's first packet is done: when to stop waiting for that packet.
     first_packet_ms: Option<u64>,
-    held: Held,
     publishes: Publishes,
     subscriptions: Subscriptions,
     deliveries: Deliveries,
     retained: Retained,
-    page: Option<Box<Page>>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -92,13 +86,8 @@ struct Client {
     will: Option<RoutingKey>,
     /// Whether its user may only connect through the loopback interface, and it does not.
     is_too_far: bool,
-    /// Whether its session can outlive a connection, or has done so. Then it has a queue, and the store has its packet ids.
+    /// Whether its session can outlive a connection, or has done so. Then the store has its subscriptions and its messages.
     is_persistent: bool,
-    /// See [`crate::wire::Connected::epoch`].
-    epoch: u64,
-    /// See [`crate::wire::Bindings`].
-    has_lowered_qos: bool,
-    generation: u32,
     /// The most deliveries that it may have unacknowledged.
     window: u16,
     packet_size_max: u32,
@@ -124,14 +113,14 @@ impl Protocol for Connection {
             // If a DISCONNECT waited for the store, the client's next connection could take over and set off the will.
             if input.first().is_some_and(|first| first >> 4 == kind::DISCONNECT)
                 && self.session.may_work()
-                && let Err(fault) = self.abandon_held()
+                && let Err(fault) = self.hurry_publish()
             {
                 self.fail(&fault);
             }
             let overtakes =
                 input.first().map(|first| matches!(first >> 4, kind::PUBACK..=kind::PUBCOMP | kind::PINGREQ));
             let must_wait = overtakes.is_some_and(|overtakes| !overtakes || self.state != State::Connected);
-            self.session.pause_input(must_wait && (self.job.is_some() || self.waits_for_held(input[0])));
+            self.session.pause_input(must_wait && self.job.is_some());
             if !self.session.takes_input(input, |_| overtakes == Some(false)) {
                 break;
             }
@@ -163,14 +152,12 @@ impl Protocol for Connection {
     }
 
     fn has_work(&self) -> bool {
-        self.job_due_ms().is_some_and(|due_ms| due_ms <= self.session.now_ms())
-            || self.can_deliver()
-            || self.can_route_held()
+        self.job_due_ms().is_some_and(|due_ms| due_ms <= self.session.now_ms()) || self.can_deliver()
     }
 
     /// A persistent session keeps a subscription whose client has not waited for the SUBACK.
     fn holds_input(&self) -> bool {
-        !self.held.is_empty() || self.job.as_ref().is_some_and(|job| job.is_subscribe())
+        self.job.as_ref().is_some_and(|job| job.is_subscribe() || job.is_publish())
     }
 
     fn is_connecting(&self) -> bool {
@@ -178,9 +165,6 @@ impl Protocol for Connection {
     }
 
     fn poll_ms(&self) -> Option<u64> {
-        if self.held.is_first_ready() && self.session.is_catalog_outdated() {
-            return Some(LAG_POLL_MS);
-        }
         let due_ms = if self.job.is_some() { self.job_due_ms() } else { self.first_packet_ms }?;
         Some(due_ms.saturating_sub(self.session.now_ms()))
     }
@@ -188,7 +172,7 @@ impl Protocol for Connection {
     fn buffered(&self) -> Buffered {
         Buffered {
             unfinished: self.unfinished,
-            held: self.held.bytes + self.job.as_ref().map_or(0, |job| job.bytes),
+            held: self.job.as_ref().map_or(0, |job| job.bytes),
             declared: self.publishes.memory()
                 + self.subscriptions.memory()
                 + self.deliveries.memory()
@@ -205,7 +189,7 @@ impl Protocol for Connection {
             ("will_msg", will.is_some().into()),
             ("exchange", self.settings.exchange.clone().into()),
             ("prefetch", (*window).into()),
-            ("messages_unconfirmed", (self.held.len() + self.publishes.unconfirmed()).into()),
+            ("messages_unconfirmed", self.publishes.unconfirmed().into()),
             ("messages_unacknowledged", self.deliveries.unacknowledged().into()),
         ];
         let device = DeviceInfo {
@@ -236,12 +220,10 @@ impl Connection {
             is_announced: false,
             job: None,
             first_packet_ms: None,
-            held: Held::default(),
             publishes: Publishes::default(),
             subscriptions: Subscriptions::default(),
             deliveries: Deliveries::default(),
             retained: Retained::default(),
-            page: None,
         }
     }
 
@@ -293,7 +275,10 @@ impl Connection {
             Packet::PubRel(id, _) => self.on_pubrel(id),
             Packet::PubAck(id, code) => self.on_puback(id, code),
             Packet::PubRec(id, code) => self.on_pubrec(id, code),
-            Packet::PubComp(id, _) => self.on_pubcomp(id),
+            Packet::PubComp(id, _) => {
+                self.on_pubcomp(id);
+                Ok(())
+            }
             Packet::Subscribe { id, subscription_id, filters } => self.on_subscribe(id, subscription_id, filters),
             Packet::Unsubscribe(id, filters) => self.on_unsubscribe(id, filters),
             Packet::PingReq => {
@@ -317,10 +302,8 @@ impl Connection {
                 }
                 self.session.pause_input(false);
                 self.check_will();
-                self.drop_deliveries();
-                self.drop_retained();
-                (self.job, self.held, self.publishes, self.subscriptions, self.is_announced, self.unfinished) =
-                    Default::default();
+                self.end_deliveries();
+                (self.job, self.publishes, self.subscriptions, self.is_announced, self.unfinished) = Default::default();
             }
             (Event::CloseAnswerDue, State::Refused(code)) => self.refuse(&Fault::new(code, "the login was refused")),
             // It comes after the session's end has begun.
@@ -332,26 +315,28 @@ impl Connection {
             }
             (Event::Answered(_, result), _) => self.on_answered(result.map(drop))?,
             (Event::Decided, _) => self.on_arrived(Awaits::Decision)?,
-            (Event::Replied(_, number, result), _) => match (number, self.read_reply((*result).map_err(fault)?)?) {
-                (LOOKUP, (answer, payloads)) => {
-                    self.on_found(answer, payloads);
+            (Event::Replied(_, number, result), _) => match (number, call::read_reply((*result).map_err(fault)?)?) {
+                (LOOKUP, Answer::Found(found)) => {
+                    self.on_found(found);
                     self.on_arrived(Awaits::Page)?;
                 }
-                (RECEIPTS, (answer, _)) => self.on_receipts(answer)?,
-                (PENDING, (answer, _)) => self.on_recorded(&answer)?,
-                (_, (answer, _)) => self.on_replied(answer)?,
+                (SETTLE, answer) => self.on_settled(&answer)?,
+                (_, answer) => self.on_replied(answer)?,
             },
             (Event::ConfirmsDue(_), _) => self.on_confirms()?,
             (Event::Deliver(_, Parcel::Delivery(delivery)), _) => self.on_delivery(delivery),
             (Event::Round(round, picks), _) => self.on_round(&round, &picks)?,
-            (Event::Copies(copies), _) => copies.iter().for_each(|copy| self.page.get_or_insert_default().add(copy)),
-            (Event::Told(notice), _) if Answer::from_bytes(&notice) == Some(Status::Ousted.into()) => {
-                return Err(taken_over());
-            }
-            // A queue ends a consumer by itself only for that of a later owner.
-            (Event::ConsumerEnded(.., Some(_)), _) => return Err(taken_over()),
+            (Event::Copies(deliveries), _) => deliveries.into_iter().for_each(|delivery| self.on_stored(delivery)),
+            (Event::Told(notice), _) => match Answer::from_bytes(&notice) {
+                Some(Answer::Forwarded(forwarded)) => self.on_forwarded(forwarded)?,
+                Some(answer) if answer == Status::Ousted.into() => return Err(taken_over()),
+                _ => {}
+            },
             (Event::ConsumerEnded(..), _) => {
-                return Err(Fault::new(Code::ADMINISTRATIVE_ACTION, "a queue of the session was deleted"));
+                return Err(Fault::new(
+                    Code::ADMINISTRATIVE_ACTION,
+                    "a queue of the session was deleted, or has ended its consumer",
+                ));
             }
             (Event::QueueGone(group), _) if group == self.store => {
                 return Err(Fault::new(Code::UNAVAILABLE, "the store of sessions was deleted"));
@@ -398,10 +383,6 @@ impl Connection {
     }
 
     fn close(&mut self) {
-        // The connection has its reason to end already.
-        let _fault = self.abandon_held();
-        self.flush_receipts();
-        self.record_pending();
         (self.state, self.job) = (State::Ended, None);
         self.session.end(End::AfterOutput);
     }

@@ -31,7 +31,7 @@ use self::filters::Filters;
 use self::machine::InboxMachine;
 use crate::names::INBOX;
 use crate::wire::request::Kind as Request;
-use crate::wire::{Status, Subscription, answer};
+use crate::wire::{Status, Subscribe, answer};
 
 mod bindings;
 mod filters;
@@ -43,6 +43,9 @@ pub(crate) const KIND: MachineKind = MachineKind {
     driver: || Box::new(()),
     fan_out: Some(|queue, directory, metadata| Box::new(Inbox::new(queue, directory, metadata))),
 };
+
+/// A request, by its session and its sequence number, for which something is in force or has failed.
+type Ready = (SessionId, u64, Status);
 
 /// One round can be filled while the connections take the other.
 const ROUNDS_MAX: usize = 2;
@@ -190,31 +193,28 @@ impl Inbox {
         }
     }
 
-    /// Starts or ends a subscription. The session is answered at once, or when the binding or the filters are in force.
-    fn subscribe(&mut self, session: SessionId, seq: u64, wish: &Subscription, now_ms: u64) -> Option<Effect> {
-        if wish.is_barrier {
-            self.filters.await_all(session, seq);
-            return None;
-        }
-        let key = RoutingKey::from(wish.key.as_str());
-        if !wish.is_wanted {
-            if let Some(key) =
-                self.sessions.get_mut(&session.id).and_then(|subscriber| subscriber.remove(&key, &mut self.filters))
-            {
+    /// Starts and ends subscriptions. The session is answered when their bindings and filters are in force.
+    fn subscribe(&mut self, session: SessionId, seq: u64, wish: &Subscribe, now_ms: u64) -> Option<()> {
+        for key in &wish.removed {
+            let subscriber = self.sessions.get_mut(&session.id);
+            if let Some(key) = subscriber.and_then(|it| it.remove(&key.as_str().into(), &mut self.filters)) {
                 self.unsubscribe(session.id, &key, now_ms);
             }
-            return Some(answer(session, seq, Status::Done.into()));
         }
         let mailbox = self.directory.session_mailbox(session)?;
-        let new = || Subscriber { mailbox, keys: Vec::new(), branching: 0, picks: Vec::new() };
-        let key = self.sessions.entry(session.id).or_insert_with(new).add(key, &mut self.filters);
-        let subscribers = self.subscriptions.entry(key.clone()).or_insert_with(|| Subscribers {
-            sessions: BTreeSet::new(),
-            binding: self.bindings.acquire(&wish.exchange, &key, now_ms),
-        });
-        subscribers.sessions.insert(session.id);
-        self.bindings.await_binding(&subscribers.binding, session, seq);
-        None
+        for filter in &wish.added {
+            let new = || Subscriber { mailbox: mailbox.clone(), keys: Vec::new(), branching: 0, picks: Vec::new() };
+            let key =
+                self.sessions.entry(session.id).or_insert_with(new).add(filter.key.as_str().into(), &mut self.filters);
+            let subscribers = self.subscriptions.entry(key.clone()).or_insert_with(|| Subscribers {
+                sessions: BTreeSet::new(),
+                binding: self.bindings.acquire(&wish.exchange, &key, now_ms),
+            });
+            subscribers.sessions.insert(session.id);
+            self.bindings.await_binding(&subscribers.binding, session, seq);
+        }
+        self.filters.await_all(session, seq);
+        Some(())
     }
 
     fn session_ended(&mut self, session: SessionId, now_ms: u64) {
@@ -250,10 +250,12 @@ impl FanOut for Inbox {
                 self.unmatched.push_back(entry.slice(at.range()));
                 None
             }
-            Effect::Called { session, seq, request } => match Request::from_bytes(&request)? {
-                Request::Subscription(subscription) => self.subscribe(session, seq, &subscription, now_ms),
-                _ => None,
-            },
+            Effect::Called { session, seq, request } => {
+                if let Request::Subscribe(wish) = Request::from_bytes(&request)? {
+                    self.subscribe(session, seq, &wish, now_ms);
+                }
+                None
+            }
             Effect::SessionEnded { session } => {
                 self.session_ended(session, now_ms);
                 Some(effect)
@@ -278,9 +280,14 @@ impl FanOut for Inbox {
     fn flush(&mut self, now_ms: u64) -> Vec<Effect> {
         self.send_round();
         self.steps = 0;
-        let mut answers = self.filters.update(now_ms);
-        answers.extend(self.bindings.update(now_ms));
-        answers
+        let mut ready = self.filters.update(now_ms);
+        ready.extend(self.bindings.update(now_ms));
+        // A session gets one answer: the first failure, or else the last success.
+        ready.sort_by_key(|(session, _, status)| (*session, *status == Status::Done));
+        ready.dedup_by_key(|(session, seq, _)| (*session, *seq));
+        let is_awaited = |session| self.filters.is_awaited_by(session) || self.bindings.is_awaited_by(session);
+        ready.retain(|(session, _, status)| *status != Status::Done || !is_awaited(*session));
+        ready.into_iter().map(|(session, seq, status)| answer(session, seq, status.into())).collect()
     }
 
     fn next_check_ms(&self) -> Option<u64> {

@@ -1,9 +1,10 @@
 //! MQTT 3.1, 3.1.1 and 5.
 //!
 //! ```text
-//!                  ┌── CONNECT, wills, retained messages, QoS 2 ──▶ the virtual host's store
-//!   client ──▶ Connection ── PUBLISH ──▶ topic exchange ──┬──▶ each node's inbox ──▶ clean sessions
-//!                                                         └──▶ a queue for each persistent session and each share
+//!                  ┌── CONNECT, wills, retained messages, QoS 2 ──┐
+//!   client ──▶ Connection ── PUBLISH ──▶ topic exchange ──┬───────┴──▶ the virtual host's store ──▶ persistent sessions
+//!                                                         ├──▶ each node's inbox ──▶ clean sessions
+//!                                                         └──▶ a queue for each shared subscription
 //! ```
 //!
 //! [`Connection`] translates between bytes and a session, and [`store`] and `inbox` are its state machines. None of them uses

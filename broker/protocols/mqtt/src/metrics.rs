@@ -9,7 +9,7 @@ use warren_cluster::metrics::register;
 use warren_management::protocols::VhostMetric;
 
 use crate::names::STORE;
-use crate::store::{StorePage, StoreQuery};
+use crate::store::{Account, StorePage, StoreQuery};
 
 /// They count for the whole process.
 pub(crate) struct Metrics {
@@ -31,7 +31,7 @@ pub(crate) static METRICS: LazyLock<Metrics> = LazyLock::new(|| {
         ),
         rewritten_bytes: counter(
             "warren_mqtt_rewritten_bytes_total",
-            "Wills and retained messages that were written again, to free their old log entries",
+            "Messages that a store has written again, to free their old log entries",
         ),
     }
 });
@@ -54,10 +54,23 @@ pub(crate) async fn of_stores(admin: &Admin) -> Vec<VhostMetric> {
         sum("warren_mqtt_sessions", "MQTT sessions, with or without a connection", |of| of.sessions_len as u64),
         sum("warren_mqtt_retained_messages", "Retained MQTT messages", |of| of.retained_len as u64),
         max("warren_mqtt_retained_memory_bytes", "Memory for the index of retained messages", |of| {
-            of.accounts.retained
+            of.usage[Account::Retained]
         }),
-        max("warren_mqtt_sessions_memory_bytes", "Memory for sessions without a connection", |of| of.accounts.sessions),
-        max("warren_mqtt_wills_memory_bytes", "Memory for wills that wait for their queues", |of| of.accounts.wills),
-        max("warren_mqtt_memory_limit_bytes", "The limit for each of the three kinds of memory", |of| of.account_max),
+        max("warren_mqtt_sessions_memory_bytes", "Memory for sessions that outlive their connections", |of| {
+            of.usage[Account::Sessions]
+        }),
+        max("warren_mqtt_backlog_memory_bytes", "Memory for the messages that wait for sessions", |of| {
+            of.usage[Account::Backlog] + of.usage[Account::LimitedBacklog]
+        }),
+        sum("warren_mqtt_backlog_dropped_messages", "Messages that sessions have not got because of a limit", |of| {
+            of.dropped
+        }),
+        max("warren_mqtt_forwards_memory_bytes", "Memory for publishes that the store has yet to send on", |of| {
+            of.usage[Account::Forwards]
+        }),
+        max("warren_mqtt_wills_memory_bytes", "Memory for wills that wait for their queues", |of| {
+            of.usage[Account::Wills]
+        }),
+        max("warren_mqtt_memory_limit_bytes", "The limit for each of these kinds of memory", |of| of.limits.memory),
     ]
 }

@@ -11,6 +11,12 @@ pub const INBOX: &str = "amq.mqtt.inbox";
 /// How many publishes with QoS 1 or 2 a client may have unfinished.
 pub const RECEIVE_MAX: u16 = 1_024;
 
+/// The packet ids up to this one are for the deliveries of a persistent session's backlog, and the others are its connection's.
+pub const SESSION_IDS: u64 = 60_000;
+
+/// How often the outcome of a change of the metadata is polled.
+pub const POLL_MS: u64 = 2;
+
 /// Neither an alarm nor retained messages refuse a will up to this size, or one client could keep all others from connecting.
 /// It takes about as much room as its session does anyway.
 pub const SMALL_WILL_BYTES: u32 = 1 << 10;
@@ -23,8 +29,12 @@ pub fn client_id(sent: &str) -> ClientId {
     fitted(sent, 233).into()
 }
 
-/// The name of a session's queue, as in RabbitMQ. All messages take that for QoS 1; one for QoS 0 can only have come from
-/// there.
+/// Whether a filter that matches a routing key must not get its messages (MQTT 5, section 4.7.2).
+pub fn is_hidden(filter: &str, key: &str) -> bool {
+    key.starts_with('$') && filter.starts_with(['*', '+', '#'])
+}
+
+/// The name of a session's queue in RabbitMQ. Permissions and policies go by it, and such a queue may have been imported.
 pub fn session_queue(client_id: &ClientId, qos: Qos) -> String {
     format!("mqtt-subscription-{client_id}qos{}", qos.min(Qos::AtLeastOnce) as u8)
 }

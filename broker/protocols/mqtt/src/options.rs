@@ -101,6 +101,16 @@ fn protocol() -> Vec<Opt<Settings>> {
         retained_max => number("N", 1..=1_000_000_000).rabbitmq("mqtt.retained_message_store.max_messages", Limit),
         /// Maximum total size of a virtual host's retained messages and wills
         retained_bytes_max => bytes(1..=1 << 40).rabbitmq("mqtt.retained_message_store.max_size_bytes", Limit),
+        /// Maximum memory for one user's sessions, for its retained messages, and for its waiting messages, each
+        user_memory_max => bytes(1..=1 << 40),
+        /// Maximum total size of one user's retained messages and wills, and of its waiting messages, each
+        user_bytes_max => bytes(1..=1 << 50),
+        /// Maximum messages that wait for an absent session, unless a policy sets a limit
+        absent_messages_max => number("N", 0..=1_000_000_000),
+        /// Maximum total size of their payloads
+        absent_bytes_max => bytes(0..=1 << 50),
+        /// Whether messages with QoS 0 wait for an absent session
+        absent_keeps_qos0 => switch(),
     })
 }
 

@@ -38,6 +38,15 @@ pub struct Settings {
     pub retained_bytes_max: u64,
     /// The limit in bytes for each of a virtual host's accounts.
     pub store_memory_max: u64,
+    /// The same for one user.
+    pub user_memory_max: u64,
+    /// The largest total size of a user's retained messages and wills, and of the messages that wait for its sessions.
+    pub user_bytes_max: u64,
+    /// The most messages that wait for an absent session, and their largest total size, unless a policy sets a limit.
+    pub absent_messages_max: u64,
+    pub absent_bytes_max: u64,
+    /// Whether messages with QoS 0 wait for an absent session.
+    pub absent_keeps_qos0: bool,
 }
 
 impl Default for Settings {
@@ -58,7 +67,12 @@ impl Default for Settings {
             sessions_max: 1_000_000,
             retained_max: 1_000_000,
             retained_bytes_max: 1 << 30,
-            store_memory_max: 256 << 20,
+            store_memory_max: 512 << 20,
+            user_memory_max: 256 << 20,
+            user_bytes_max: 512 << 20,
+            absent_messages_max: 100_000,
+            absent_bytes_max: 128 << 20,
+            absent_keeps_qos0: false,
         }
     }
 }

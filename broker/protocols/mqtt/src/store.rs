@@ -1,49 +1,60 @@
 //! The store: the state machine with the sessions and the retained messages of a virtual host.
 //!
 //! ```text
-//!   publish ──▶ kept, by its routing key: a retained message ──▶ copies for new subscriptions
-//!   Connect ──▶ kept, by its client id: a will ── the owner has ended, the delay is over ───┐
-//!   Forward ──▶ (its packet id is kept until Release) ─────────────────────────────────────┴─▶ dead letter
+//!   the exchange ── publish ─────────────────────────────────┬─▶ the backlogs of its subscribers ──▶ their owners
+//!   Forward: retained, or QoS 2 with its packet id ──────────┤
+//!   Connect: a will ── the owner has ended, the delay is over ┴─▶ retained, and a dead letter for all other queues
 //! ```
 //!
-//! Compaction, repair and backups treat its messages as those of any queue. A dead letter reaches each of its targets once,
-//! which is what a will and QoS 2 need.
+//! All persistent sessions share this one group, so a message for a whole fleet is one commit, and their acknowledgements share
+//! entries. Compaction, repair and backups treat its messages as those of any queue.
 //!
 //! Invariants:
 //! - A client id has at most one owner, which is a session of the queue. Only the owner changes the client's session.
+//! - A client is only changed between [`Store::take`] and [`Store::put`], which keep the accounts and the indexes.
 //! - A will leaves the store once: as a dead letter, or because it is cancelled.
 //! - A queue is pending deletion when its last holder lets go, or if it never gets one. It is never held again, and the leader
 //!   deletes it.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::ops::{Bound, RangeInclusive};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::ops::Bound;
 
 use serde::{Deserialize, Serialize};
-use warren_machines::base::{COPIES, Effect, LogRef, MessageMachine as _};
-use warren_model::exchange::patterns;
-use warren_model::mqtt::message::is_retained;
+use warren_machines::base::{Effect, LogRef, MessageMachine as _};
+use warren_machines::metadata::Policies;
 use warren_model::name::{ClientId, RoutingKey};
-use warren_proto::queue;
-use warren_proto::record::{SessionId, Stored};
+use warren_proto::record::{Exit, SessionId};
 use warren_replicas::queue::MachineKind;
 
-pub use self::accounts::Accounts;
+pub use self::accounts::{Account, Usage};
+use self::accounts::{Accounts, SESSION_BYTES};
+use self::backlog::Backlog;
 use self::driver::Upkeep;
+use self::fan_out::Unmatched;
+use self::letters::{Letter, Will};
 pub use self::machine::StoreMachine;
-use self::messages::Messages;
+use self::messages::{Messages, Summary};
 use self::orphans::Announced;
-pub use self::page::{StorePage, StoreQuery};
+pub use self::page::{SessionRow, StorePage, StoreQuery};
+use self::retained::Retained;
 use self::rewrite::Sweep;
-use crate::names::{RECEIVE_MAX, SMALL_WILL_BYTES, STORE};
-use crate::wire::{self as mqtt, Hold, SavedSession, Status, answer, answer::Kind as Answer, request::Kind as Request};
+use self::routes::Routes;
+use crate::names::STORE;
+use crate::wire::{self as mqtt, Hold, Status, Subscription, answer, answer::Kind as Answer, request::Kind as Request};
 
 mod accounts;
+mod backlog;
+mod backup;
 mod driver;
+mod fan_out;
+mod letters;
 mod machine;
 mod messages;
 mod orphans;
 mod page;
+mod retained;
 mod rewrite;
+mod routes;
 #[cfg(test)]
 mod tests;
 
@@ -54,97 +65,74 @@ pub(crate) const KIND: MachineKind = MachineKind {
     fan_out: None,
 };
 
-/// A page of a lookup ends at this size, or when it has visited this many routing keys.
-const PAGE_BYTES: usize = 256 << 10;
-pub const PAGE_KEYS: usize = 1_024;
-
-/// While this many publishes with QoS 2 have not reached all their queues, the store refuses further ones.
-const FORWARDS_MAX: usize = 50_000;
-
-/// How many packet ids a session may have unreleased while [`Accounts::sessions`] is full. They cost what a session does.
-const UNRELEASED_MIN: usize = 64;
-
-/// How long a client waits for its last will to arrive. Wills can be held up by the inbox of an unreachable node, until that
-/// is deleted after five seconds.
-const WILL_WAIT_MS: u64 = 8_000;
-
 /// The sessions and the index of the retained messages.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Store {
     clients: BTreeMap<ClientId, Client>,
-    /// The numbers of the retained messages, all of which are kept.
-    retained: BTreeMap<RoutingKey, u64>,
+    retained: BTreeMap<RoutingKey, Retained>,
+    pub routes: Routes,
+    unmatched: VecDeque<Unmatched>,
+    /// The sessions for which an entry has had too few steps left.
+    due: VecDeque<ClientId>,
+    /// The sessions from this one on may not know the latest policies.
+    unreviewed: Option<ClientId>,
+    /// The dead letters that clients have published, by their numbers.
+    letters: BTreeMap<u64, Letter>,
     /// The group ids of the queues that have to be deleted.
     pending_deletions: BTreeSet<u64>,
     /// The sessions that were told to go, and have not ended yet.
     ousted: BTreeSet<SessionId>,
-    /// The dead letters that are wills, each with its client id and its size.
-    sent_wills: BTreeMap<u64, (ClientId, u32)>,
     limits: mqtt::Limits,
     sweep: Sweep,
     announced: Announced,
-    /// The number of connects so far.
-    epoch: u64,
     #[serde(skip)]
     owners: BTreeMap<SessionId, ClientId>,
     /// The [`Client::due_ms`] of the clients that have one.
     #[serde(skip)]
     deadlines: BTreeSet<(u64, ClientId)>,
+    /// When the retained messages expire.
+    #[serde(skip)]
+    expiries: BTreeSet<(u64, RoutingKey)>,
     /// How many sessions hold each queue.
     #[serde(skip)]
     holders: BTreeMap<u64, u32>,
-    /// The reverse of `retained`.
+    /// Of `letters`: the wills, and how many others each client id has.
     #[serde(skip)]
-    retained_keys: BTreeMap<u64, RoutingKey>,
-    /// The reverse of `sent_wills`.
+    sent_wills: BTreeSet<(ClientId, u64)>,
     #[serde(skip)]
-    wills_by_client: BTreeSet<(ClientId, u64)>,
+    forwards: BTreeMap<ClientId, u32>,
+    /// How many sessions refuse messages when they are full.
     #[serde(skip)]
-    sent_will_bytes: u64,
+    refusing: usize,
     #[serde(skip)]
     accounts: Accounts,
+    #[serde(skip)]
+    policies: Policies,
 }
 
 /// The session of one client id.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub struct Client {
+struct Client {
     /// The connection that has the session.
-    pub owner: Option<SessionId>,
+    owner: Option<SessionId>,
     /// When the last owner has ended, in milliseconds since 1970.
-    pub left_ms: u64,
+    left_ms: u64,
     /// How long the session outlives its owner; `u32::MAX`: for ever.
-    pub expiry_s: u32,
-    pub holds: Vec<Hold>,
-    pub will: Option<Will>,
+    expiry_s: u32,
+    /// `None` for a clean session.
+    backlog: Option<Box<Backlog>>,
+    holds: Vec<Hold>,
+    will: Option<Box<Will>>,
     /// The packet ids of the publishes with QoS 2 that wait for PUBREL.
-    pub unreleased: BTreeSet<u16>,
-    /// The retained messages that it has yet to get, by packet id or else by binding key.
-    pending: BTreeMap<(u32, String), mqtt::Pending>,
-    bindings: mqtt::Bindings,
-    epoch: u64,
+    unreleased: BTreeSet<u16>,
+    /// See [`mqtt::Forwarded::number`].
+    last_forward: u64,
     /// See [`mqtt::Connect::user`].
     user: u64,
     /// Whether the owner has found a session.
     was_present: bool,
-    /// Whether a publish of the owner was refused. The client repeats it after a reconnect, and no later one may pass it.
+    /// Whether the owner was refused a publish that [is repeated](mqtt::Forward::is_repeated).
     is_refused: bool,
-}
-
-/// A kept message that is published after its client's connection has ended.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Will {
-    pub delay_s: u32,
-    seq: u64,
-    retain: Option<Box<Retain>>,
-}
-
-/// What the store needs to know of a message in order to retain it.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-struct Retain {
-    key: RoutingKey,
-    ttl_ms: Option<u64>,
-    /// An empty message only deletes its predecessor.
-    is_empty: bool,
 }
 
 /// What has become of a request.
@@ -157,66 +145,60 @@ enum Performed {
     Refused,
 }
 
-impl Retain {
-    fn of(message: &Stored<'_>) -> Self {
-        let key = RoutingKey::from(&*String::from_utf8_lossy(message.routing_key));
-        Self { key, ttl_ms: message.ttl_ms, is_empty: message.body.is_empty() }
-    }
-}
-
 impl Client {
     /// When the session ends, in milliseconds since 1970; `None` while it has an owner, and if it never ends.
-    pub fn ends_ms(&self) -> Option<u64> {
-        (self.owner.is_none() && self.expiry_s < u32::MAX).then(|| self.after(self.expiry_s))
+    fn ends_ms(&self) -> Option<u64> {
+        let by_policy =
+            self.backlog.as_ref().and_then(|backlog| Some(self.left_ms.saturating_add(backlog.expires_ms()?)));
+        let asked = (self.expiry_s < u32::MAX).then(|| self.after(self.expiry_s));
+        asked.into_iter().chain(by_policy).min().filter(|_| self.owner.is_none())
     }
 
-    /// When the will has to be sent or the session ends.
+    fn will_due_ms(&self) -> Option<u64> {
+        self.will.as_ref().filter(|_| self.owner.is_none()).map(|will| self.after(will.delay_s))
+    }
+
+    /// When the will has to be sent, a message expires or the session ends.
     fn due_ms(&self) -> Option<u64> {
-        let will = self.will.as_ref().filter(|_| self.owner.is_none());
-        will.map(|will| self.after(will.delay_s)).into_iter().chain(self.ends_ms()).min()
+        let expires_ms = self.backlog.as_ref().and_then(|backlog| backlog.head_expires_ms());
+        [self.will_due_ms(), self.ends_ms(), expires_ms].into_iter().flatten().min()
     }
 
     /// Whether its user would lose nothing if another one took it.
     fn is_vacant(&self) -> bool {
-        self.owner.is_none() && self.will.is_none() && self.holds.is_empty() && self.unreleased.is_empty()
+        let keeps_nothing = self.holds.is_empty() && self.backlog.as_ref().is_none_or(|backlog| backlog.is_empty());
+        self.owner.is_none() && self.will.is_none() && keeps_nothing && self.unreleased.is_empty()
     }
 
-    fn change_pending(&mut self, change: &mqtt::Pending) {
-        let id = (change.packet_id, if change.packet_id == 0 { change.key.clone() } else { String::new() });
-        match change.is_done {
-            true => self.pending.remove(&id),
-            false => self.pending.insert(id, change.clone()),
-        };
-    }
-
-    /// Whether this is a new shared subscription that can outlive the connection. A queue of its own counts as topology.
-    fn grows_by(&self, hold: &Hold) -> bool {
-        self.expiry_s > 0 && !hold.filter.is_empty() && self.holds.iter().all(|known| known.queue != hold.queue)
+    fn subscriptions(&self) -> impl Iterator<Item = mqtt::Filter> {
+        self.backlog.iter().flat_map(|backlog| backlog.subscriptions()).map(|(key, known)| known.to_filter(key))
     }
 
     fn after(&self, seconds: u32) -> u64 {
         self.left_ms.saturating_add(1_000 * u64::from(seconds))
     }
+
+    fn usage(&self, id: &str) -> Usage {
+        let mut usage = self.backlog.as_ref().map(|backlog| backlog.usage(self.owner.is_some())).unwrap_or_default();
+        if self.owner.is_none() || self.backlog.is_some() {
+            let holds = self.holds.iter().map(|hold| hold.queue.len() + hold.filter.len());
+            let names = holds.chain(self.will.iter().map(|will| will.summary.key.len())).map(accounts::name);
+            let own = 2 * id.len() + 8 * self.unreleased.len();
+            usage[Account::Sessions] += SESSION_BYTES + names.sum::<u64>() + own as u64;
+        }
+        usage[Account::RetainedPayloads] = self.will.as_ref().map_or(0, |will| will.len.into());
+        usage
+    }
+
+    fn refuses(&self) -> bool {
+        self.backlog.as_ref().is_some_and(|backlog| backlog.refuses())
+    }
 }
 
 impl Store {
     /// The sessions from this client id on, ascending.
-    pub fn clients(&self, from: &str) -> impl Iterator<Item = (&ClientId, &Client)> {
+    fn clients(&self, from: &str) -> impl Iterator<Item = (&ClientId, &Client)> {
         self.clients.range::<str, _>((Bound::Included(from), Bound::Unbounded))
-    }
-
-    /// The number of sessions, and of those that have a connection.
-    pub fn sessions_len(&self) -> (usize, usize) {
-        (self.clients.len(), self.owners.len())
-    }
-
-    pub fn retained_len(&self) -> usize {
-        self.retained.len()
-    }
-
-    /// The store's memory, and the limit for each account.
-    pub fn accounts(&self) -> (Accounts, u64) {
-        (self.accounts, self.limits.memory)
     }
 
     /// The group ids of the queues that the leader has to delete. It reports that with `queues_deleted`.
@@ -224,88 +206,56 @@ impl Store {
         self.pending_deletions.iter().copied()
     }
 
-    fn next_deadline(&self) -> Option<u64> {
-        self.deadlines.first().map(|(due_ms, _)| *due_ms)
-    }
-
-    /// Must be called when a message has expired or is lost.
-    fn forget(&mut self, seq: u64) {
-        if let Some(key) = self.retained_keys.remove(&seq) {
-            self.retained.remove(&key);
-            self.accounts.retained -= accounts::item(key.len());
-        }
-    }
-
-    /// Must be called when the dead letters with these numbers are delivered.
-    fn forget_letters(&mut self, numbers: RangeInclusive<u64>) {
-        for (letter, (id, len)) in self.sent_wills.extract_if(numbers, |_, _| true) {
-            self.sent_will_bytes -= u64::from(len);
-            self.accounts.wills -= accounts::item(id.len());
-            self.wills_by_client.remove(&(id, letter));
-        }
-    }
-
-    fn add_sent_will(&mut self, letter: u64, (id, len): (ClientId, u32)) {
-        self.sent_will_bytes += u64::from(len);
-        self.accounts.wills += accounts::item(id.len());
-        self.wills_by_client.insert((id.clone(), letter));
-        self.sent_wills.insert(letter, (id, len));
-    }
-
-    /// Whether sessions that outlive their connections must neither be added nor grow.
-    fn are_sessions_full(&self) -> bool {
-        self.accounts.sessions >= self.limits.memory
-    }
-
-    /// Rebuilds what a snapshot leaves out.
-    fn finish_restore(&mut self) {
-        self.retained_keys = self.retained.iter().map(|(key, seq)| (*seq, key.clone())).collect();
-        self.accounts.retained = self.retained.keys().map(|key| accounts::item(key.len())).sum();
-        std::mem::take(&mut self.sent_wills).into_iter().for_each(|(letter, will)| self.add_sent_will(letter, will));
+    /// Rebuilds what a snapshot leaves out. Returns false if a retained message is missing.
+    fn finish_restore(&mut self, messages: &Messages) -> bool {
+        self.policies = Policies::decode(&messages.base.config.settings.policies);
+        self.routes.finish_restore();
+        std::mem::take(&mut self.letters).into_iter().for_each(|(number, letter)| self.add_letter(number, letter));
         for (id, client) in std::mem::take(&mut self.clients) {
             client.holds.iter().for_each(|hold| *self.holders.entry(hold.group).or_default() += 1);
+            for (key, known) in client.backlog.iter().flat_map(|backlog| backlog.subscriptions()) {
+                self.routes.subscribers.entry(key.clone()).or_default().insert(id.clone(), known.options);
+            }
             self.put(id, client);
         }
-    }
-
-    /// The sessions that belong in a backup at this time, each with the number of its will. Packet ids do not: by the
-    /// restore, a client has used them for other messages, which would be taken for repeats.
-    fn saved(&self, now_ms: u64) -> impl Iterator<Item = (Option<u64>, SavedSession)> {
-        let worth_saving = self.clients.iter().filter(|(_, client)| client.expiry_s > 0 || client.will.is_some());
-        worth_saving.map(move |(id, client)| {
-            let left_s = |seconds: u32| match client.owner.is_some() || seconds == u32::MAX {
-                true => seconds,
-                false => seconds.min((client.after(seconds).saturating_sub(now_ms).div_ceil(1_000)) as u32),
-            };
-            let saved = SavedSession {
-                client_id: id.into(),
-                user: client.user,
-                expiry_s: left_s(client.expiry_s),
-                holds: client.holds.clone(),
-                will_delay_s: client.will.as_ref().map(|will| left_s(will.delay_s)),
-            };
-            (client.will.as_ref().map(|will| will.seq), saved)
+        std::mem::take(&mut self.retained).into_iter().all(|(key, retained)| {
+            messages.find(retained.message).map(|kept| self.add_retained(key, retained, kept)).is_some()
         })
     }
 
     /// Removes a client, to change it and [put](Store::put) it back.
     fn take(&mut self, id: &ClientId) -> Option<Client> {
         let client = self.clients.remove(id)?;
-        self.accounts.sessions -= accounts::session(id, &client);
+        self.accounts.remove(client.user, client.usage(id));
+        self.refusing -= usize::from(client.refuses());
         client.owner.map(|owner| self.owners.remove(&owner));
         client.due_ms().map(|due_ms| self.deadlines.remove(&(due_ms, id.clone())));
         Some(client)
     }
 
     fn put(&mut self, id: ClientId, client: Client) {
-        self.accounts.sessions += accounts::session(&id, &client);
+        self.accounts.add(client.user, client.usage(&id));
+        self.refusing += usize::from(client.refuses());
         self.owners.extend(client.owner.map(|owner| (owner, id.clone())));
         self.deadlines.extend(client.due_ms().map(|due_ms| (due_ms, id.clone())));
         self.clients.insert(id, client);
     }
 
-    fn owned_by(&mut self, session: SessionId) -> Option<&mut Client> {
-        self.clients.get_mut(self.owners.get(&session)?)
+    fn owned_by(&self, session: SessionId) -> Option<(&ClientId, &Client)> {
+        self.clients.get_key_value(self.owners.get(&session)?)
+    }
+
+    /// Changes a session's subscriptions. New ones get the retained messages below `next_number`.
+    fn subscribe(&mut self, id: &ClientId, backlog: &mut Backlog, wanted: &mqtt::Subscribe, next_number: u64) {
+        let added = wanted.added.iter().map(|filter| (filter.key.as_str(), Some(Subscription::of(filter))));
+        for (key, subscription) in added.chain(wanted.removed.iter().map(|key| (key.as_str(), None))) {
+            let key = RoutingKey::from(key);
+            backlog.subscribe(&key, subscription, next_number);
+            self.routes.subscribe(&key, id, subscription.map(|subscription| subscription.options));
+        }
+        if !wanted.added.is_empty() {
+            self.routes.move_to(&wanted.exchange);
+        }
     }
 
     /// Adds a hold in place of one with the same name, unless its queue is pending deletion.
@@ -329,11 +279,15 @@ impl Store {
         }
     }
 
-    /// Performs `hold` or `let_go` for the owner of a session.
-    fn change_holds(&mut self, session: SessionId, change: impl FnOnce(&mut Self, &mut Vec<Hold>)) {
-        let Some(mut holds) = self.owned_by(session).map(|client| std::mem::take(&mut client.holds)) else { return };
-        change(self, &mut holds);
-        self.owned_by(session).expect("a hold changes no owner").holds = holds;
+    /// Whether the request would add a subscription to a persistent session, although its accounts are full.
+    fn is_too_much(&self, session: SessionId, request: &Request) -> bool {
+        let Some((_, client @ Client { backlog: Some(backlog), .. })) = self.owned_by(session) else { return false };
+        let grows = match request {
+            Request::Hold(hold) => client.holds.iter().all(|known| known.queue != hold.queue),
+            Request::Subscribe(wanted) => wanted.added.iter().any(|filter| !backlog.has_subscription(&filter.key)),
+            _ => false,
+        };
+        grows && self.is_full(client.user, Account::Sessions)
     }
 
     /// Tells a session to go.
@@ -348,46 +302,53 @@ impl Messages {
     fn perform(
         &mut self,
         store: &mut Store,
-        session: SessionId,
+        (session, seq): (SessionId, u64),
         request: &Request,
-        message: Option<(LogRef, Stored<'_>)>,
+        message: Option<(LogRef, Summary)>,
         out: &mut Vec<Effect>,
     ) -> Performed {
+        let confirmed = |changed: Option<()>| changed.map_or(Performed::Refused, |()| Performed::Accepted);
         match request {
+            Request::Hold(_) | Request::Subscribe(_) if store.is_too_much(session, request) => {
+                return Performed::Failed(Status::Full);
+            }
             Request::Connect(connect) => return self.connect(store, session, connect, message, out),
             Request::Disconnect(disconnect) => {
-                let Some(client) = store.owned_by(session) else { return Performed::Refused };
-                client.expiry_s = disconnect.expiry_s;
-                self.cancel_will(client.will.take_if(|_| !disconnect.keeps_will));
+                return confirmed(self.change_owned(store, session, |messages, _, client| {
+                    client.expiry_s = disconnect.expiry_s;
+                    messages.cancel_will(client.will.take_if(|_| !disconnect.keeps_will));
+                }));
             }
             Request::Hold(hold) => {
-                if store.are_sessions_full() && store.owned_by(session).is_some_and(|client| client.grows_by(hold)) {
-                    return Performed::Failed(Status::Full);
-                }
-                store.change_holds(session, |store, holds| store.hold(holds, hold));
+                _ = self.change_owned(store, session, |_, store, it| store.hold(&mut it.holds, hold))
             }
-            Request::LetGo(queue) => store.change_holds(session, |store, holds| store.let_go(holds, Some(queue))),
-            Request::Forward(id) => {
-                if !message.is_some_and(|message| self.forward(store, session, *id as u16, message)) {
-                    return Performed::Refused;
-                }
+            Request::LetGo(queue) => {
+                self.change_owned(store, session, |_, store, client| store.let_go(&mut client.holds, Some(queue)));
+            }
+            Request::Forward(forward) => {
+                return confirmed(message.is_some_and(|it| self.forward(store, session, forward, it)).then_some(()));
             }
             Request::Release(id) => {
-                let Some(client) = store.owned_by(session) else { return Performed::Refused };
-                client.unreleased.remove(&(*id as u16));
+                return confirmed(
+                    self.change_owned(store, session, |_, _, it| _ = it.unreleased.remove(&(*id as u16))),
+                );
             }
-            Request::Pending(pending) => {
-                let Some(client) = store.owned_by(session) else { return Performed::Failed(Status::Ousted) };
-                pending.changes.iter().for_each(|change| client.change_pending(change));
-            }
-            Request::Bindings(bindings) => {
-                let Some(client) = store.owned_by(session) else { return Performed::Refused };
-                client.bindings = *bindings;
-                if bindings.routing_version < u64::MAX {
-                    // What is retained from now on reaches the new subscriptions as any other message.
-                    let new = client.pending.values_mut().filter(|pending| pending.before == 0);
-                    new.for_each(|lookup| lookup.before = self.next_seq());
+            Request::Subscribe(wanted) => {
+                let id = store.owners.get(&session).cloned().unwrap_or_default();
+                let changed = self.change_owned(store, session, |messages, store, client| {
+                    client.backlog.iter_mut().for_each(|it| store.subscribe(&id, it, wanted, messages.next_number()));
+                });
+                if changed.is_some() || *wanted == mqtt::Subscribe::default() {
+                    let keys = wanted.added.iter().map(|filter| &filter.key).chain(&wanted.removed);
+                    store.routes.await_keys((session, seq), keys.map(String::as_str));
                 }
+            }
+            // A salvage numbers the deliveries anew.
+            Request::Settle(_) if self.base.salvage_since.is_some() => {}
+            Request::Settle(settle) => {
+                self.change_owned(store, session, |messages, _, client| {
+                    client.backlog.iter_mut().for_each(|backlog| backlog.settle(session, settle, messages));
+                });
             }
             Request::Lookup(_) => {}
             Request::Announce(name) => {
@@ -396,6 +357,8 @@ impl Messages {
                 }
             }
             Request::Checked(checked) => store.give_up_orphans(checked),
+            Request::Routed(upto) => store.routes.on_routed(*upto, out),
+            Request::Reroute(reroute) => store.routes.reroute(reroute),
             Request::Rewrite(original) => message.into_iter().for_each(|copy| self.rewrite(store, original, copy)),
             Request::EndSession(id) => {
                 let id = ClientId::from(id.as_str());
@@ -404,39 +367,60 @@ impl Messages {
                 self.end_client(store, &id, client);
             }
             Request::DeleteRetained(key) => {
-                if !self.delete_retained(store, key) {
+                if !self.delete_retained(store, key, Exit::Deleted) {
                     return Performed::Failed(Status::NotFound);
                 }
             }
             Request::QueuesDeleted(deleted) => {
                 deleted.numbers.iter().for_each(|group| _ = store.pending_deletions.remove(group))
             }
-            Request::Subscription(_) | Request::Receipts(_) | Request::Room(_) => return Performed::Refused,
+            Request::Room(_) => return Performed::Refused,
         }
         Performed::Accepted
     }
 
+    /// Changes the client that a session owns, if there is one.
+    fn change_owned<T>(
+        &mut self,
+        store: &mut Store,
+        session: SessionId,
+        change: impl FnOnce(&mut Self, &mut Store, &mut Client) -> T,
+    ) -> Option<T> {
+        let id = store.owners.get(&session)?.clone();
+        let mut client = store.take(&id).expect("an owner has a client");
+        let result = change(self, store, &mut client);
+        self.serve(store, id, client);
+        Some(result)
+    }
+
     /// Answers a request that was applied, now or earlier, from the present state.
     fn answer(&self, store: &Store, session: SessionId, seq: u64, request: &Request, out: &mut Vec<Effect>) {
-        let client = store.owners.get(&session).map(|id| &store.clients[id]);
-        let reply = match (request, client) {
-            (Request::Connect(_), Some(client)) => Answer::Connected(mqtt::Connected {
+        let reply = match (request, store.owned_by(session)) {
+            (Request::Connect(_), Some((id, client))) => Answer::Connected(mqtt::Connected {
                 is_present: client.was_present,
-                epoch: client.epoch,
                 holds: client.holds.clone(),
                 unreleased: client.unreleased.iter().copied().map(u32::from).collect(),
-                pending: client.pending.values().cloned().collect(),
-                bindings: Some(client.bindings),
+                subscriptions: client.subscriptions().collect(),
+                received: client.backlog.iter().flat_map(|backlog| backlog.received()).collect(),
+                forwarded: Some(store.forwarded(id, client)),
             }),
-            (Request::Hold(_) | Request::LetGo(_) | Request::Pending(_), None) => Status::Ousted.into(),
-            (Request::Hold(hold), Some(client)) if client.holds.contains(hold) => Status::Done.into(),
+            (Request::Subscribe(_), _) if store.routes.is_awaited_by(session) => return,
+            (Request::Subscribe(wanted), _) if *wanted == mqtt::Subscribe::default() => Status::Done.into(),
+            (Request::Hold(_) | Request::LetGo(_) | Request::Subscribe(_) | Request::Settle(_), None) => {
+                Status::Ousted.into()
+            }
+            (Request::Subscribe(wanted), Some((_, client))) => {
+                let has = |filter: &mqtt::Filter| client.backlog.iter().any(|it| it.has_subscription(&filter.key));
+                if wanted.added.iter().all(has) { Status::Done } else { Status::Full }.into()
+            }
+            (Request::Hold(hold), Some((_, client))) if client.holds.contains(hold) => Status::Done.into(),
             (Request::Hold(hold), _) if store.pending_deletions.contains(&hold.group) => Status::PendingDeletion.into(),
             (Request::Announce(name), _) if store.announced().next_back().is_some_and(|(.., last)| last == name) => {
                 Status::Done.into()
             }
             (Request::Connect(_) | Request::Hold(_) | Request::Announce(_), _) => Status::Busy.into(),
-            (Request::Lookup(lookup), _) => self.look_up(store, session, lookup, out),
-            (Request::LetGo(_) | Request::Pending(_) | Request::EndSession(_) | Request::DeleteRetained(_), _) => {
+            (Request::Lookup(lookup), _) => Answer::Found(self.look_up(store, session, lookup, out)),
+            (Request::LetGo(_) | Request::Settle(_) | Request::EndSession(_) | Request::DeleteRetained(_), _) => {
                 Status::Done.into()
             }
             _ => return,
@@ -453,7 +437,7 @@ impl Messages {
         store: &mut Store,
         session: SessionId,
         connect: &mqtt::Connect,
-        will: Option<(LogRef, Stored<'_>)>,
+        will: Option<(LogRef, Summary)>,
         out: &mut Vec<Effect>,
     ) -> Performed {
         let id = ClientId::from(connect.client_id.as_str());
@@ -461,12 +445,12 @@ impl Messages {
         let known = store.clients.get(&id);
         let begins_to_last = connect.expiry_s > 0 && known.is_none_or(|known| known.expiry_s == 0);
         if (known.is_none() && store.clients.len() as u64 >= store.limits.sessions)
-            || (begins_to_last && store.are_sessions_full())
+            || (begins_to_last && store.is_full(connect.user, Account::Sessions))
             || store.owners.get(&session).is_some_and(|own| *own != id)
         {
             return Performed::Failed(Status::Full);
         }
-        if will.is_some_and(|(log_ref, _)| !self.may_keep_will(store, log_ref, known)) {
+        if will.as_ref().is_some_and(|(log_ref, _)| !store.may_keep_will(connect.user, log_ref.len, known)) {
             return Performed::Failed(Status::NoRoomForWill);
         }
         if known.is_some_and(|known| known.user != connect.user && !known.is_vacant()) && !connect.may_replace {
@@ -503,200 +487,57 @@ impl Messages {
         if connect.clean_start {
             store.let_go(&mut client.holds, None);
         }
-        store.epoch += 1;
+        // An imported queue is a session.
+        let was_present = was_present || !client.holds.is_empty();
         let client = Client {
             owner: Some(session),
             expiry_s: connect.expiry_s,
-            will: will.map(|(log_ref, will)| self.keep_will(log_ref, &will, connect.will_delay_s)),
-            epoch: store.epoch,
+            backlog: client.backlog.or_else(|| (was_present || connect.expiry_s > 0).then(Box::default)),
+            will: will.map(|will| self.keep_will(will, connect.will_delay_s)),
+            // With a number, it is told when the messages of earlier owners have arrived.
+            last_forward: store.forwards.contains_key(&id).into(),
             user: connect.user,
-            // An imported queue is a session. One that a connection has only declared before it ended is none.
-            was_present: was_present || client.holds.iter().any(|hold| !store.is_announced(&hold.queue)),
+            was_present,
             is_refused: false,
             ..client
         };
-        store.put(id, client);
+        self.serve(store, id, client);
         Performed::Accepted
-    }
-
-    /// A will that is kept will be sent, so this is the only time at which it can be refused.
-    fn may_keep_will(&self, store: &Store, will: LogRef, known: Option<&Client>) -> bool {
-        let replaced = known.and_then(|known| self.get(known.will.as_ref()?.seq));
-        let has_room = store.sent_will_bytes < store.limits.bytes
-            && self.has_room_for(store, will.len, replaced.map_or(0, |old| old.len));
-        store.accounts.wills < store.limits.memory && (has_room || will.len <= SMALL_WILL_BYTES)
-    }
-
-    /// Whether the client's last will is still on its way, and the client has to wait for that.
-    fn awaits_will(&self, store: &Store, id: &ClientId) -> bool {
-        let last = store.wills_by_client.range((id.clone(), 0)..=(id.clone(), u64::MAX)).next_back();
-        let found = last.and_then(|(_, letter)| self.base.dead_letters(*letter).next());
-        found.is_some_and(|(_, will)| self.base.now_ms.abs_diff(will.time_ms) < WILL_WAIT_MS)
     }
 
     /// Ends a session's ownership, which starts the will's delay and the expiry.
     fn leave(&mut self, store: &mut Store, session: SessionId) {
         let Some(id) = store.owners.get(&session).cloned() else { return };
-        let client = store.take(&id).expect("an owner has a client");
-        store.put(id.clone(), Client { owner: None, left_ms: self.base.now_ms, ..client });
+        self.change_owned(store, session, |messages, _, client| {
+            (client.owner, client.left_ms) = (None, messages.base.now_ms);
+            client.backlog.iter_mut().for_each(|backlog| backlog.leave(messages));
+        });
         self.act_on_deadline(store, &id);
     }
 
     fn act_on_deadline(&mut self, store: &mut Store, id: &ClientId) {
-        if store.clients.get(id).and_then(Client::due_ms).is_none_or(|due_ms| due_ms > self.base.now_ms) {
+        let now_ms = self.base.now_ms;
+        let is_over = |due_ms: Option<u64>| due_ms.is_some_and(|due_ms| due_ms <= now_ms);
+        if !is_over(store.clients.get(id).and_then(Client::due_ms)) {
             return;
         }
         let mut client = store.take(id).expect("it has a deadline");
-        if client.ends_ms().is_some_and(|ends_ms| ends_ms <= self.base.now_ms) {
+        if is_over(client.ends_ms()) {
             return self.end_client(store, id, client);
         }
-        self.send_will(store, id, client.will.take());
-        store.put(id.clone(), client);
+        if is_over(client.will_due_ms()) {
+            self.send_will(store, id, &mut client);
+        }
+        self.serve(store, id.clone(), client);
     }
 
     /// Ends a session that was [taken](Store::take).
     fn end_client(&mut self, store: &mut Store, id: &ClientId, mut client: Client) {
-        self.send_will(store, id, client.will);
+        self.send_will(store, id, &mut client);
         store.let_go(&mut client.holds, None);
-    }
-
-    fn keep_will(&mut self, log_ref: LogRef, will: &Stored<'_>, delay_s: u32) -> Will {
-        Will { delay_s, seq: self.keep(log_ref, 0), retain: is_retained(will).then(|| Box::new(Retain::of(will))) }
-    }
-
-    fn cancel_will(&mut self, will: Option<Will>) {
-        will.into_iter().for_each(|will| self.discard(will.seq));
-    }
-
-    fn send_will(&mut self, store: &mut Store, id: &ClientId, will: Option<Will>) {
-        // The will may have been lost with its log entry.
-        let Some((log_ref, will)) = will.and_then(|will| Some((self.take(will.seq)?, will))) else { return };
-        store.add_sent_will(self.base.send_on(log_ref), (id.clone(), log_ref.len));
-        // It may always replace a value such as "online". A restored store knows no limits until its first Connect.
-        let fits = |retain: &Retain| {
-            store.epoch == 0 || store.retained.contains_key(&retain.key) || self.may_retain(store, log_ref, retain)
-        };
-        if let Some(retain) = will.retain.filter(|retain| fits(retain)) {
-            self.retain(store, log_ref, *retain);
-        }
-    }
-
-    /// Accepts a publish with QoS 2, unless its packet id shows that it is a repeat. Returns false if it is refused.
-    fn forward(&mut self, store: &mut Store, session: SessionId, id: u16, message: (LogRef, Stored<'_>)) -> bool {
-        let (log_ref, retain) = (message.0, is_retained(&message.1).then(|| Retain::of(&message.1)));
-        // A salvage may have missed the Connect or a Release, and the publish was confirmed.
-        if self.base.salvage_since.is_none() {
-            let is_full = self.base.dead_letters_len() as usize >= store.sent_wills.len() + FORWARDS_MAX
-                || retain.as_ref().is_some_and(|retain| !self.may_retain(store, log_ref, retain));
-            let unreleased_max = if store.are_sessions_full() { UNRELEASED_MIN } else { RECEIVE_MAX.into() };
-            let Some(Client { unreleased, is_refused, .. }) = store.owned_by(session) else { return false };
-            if unreleased.contains(&id) {
-                return true;
-            }
-            *is_refused |= is_full || unreleased.len() >= unreleased_max;
-            if *is_refused {
-                return false;
-            }
-            unreleased.insert(id);
-        }
-        self.base.live_entries.add();
-        self.base.totals.published += 1;
-        self.base.send_on(log_ref);
-        retain.into_iter().for_each(|retain| self.retain(store, log_ref, retain));
-        true
-    }
-
-    fn may_retain(&self, store: &Store, log_ref: LogRef, retain: &Retain) -> bool {
-        let replaced = store.retained.get(&retain.key).and_then(|seq| self.get(*seq));
-        let has_slot = replaced.is_some()
-            || ((store.retained.len() as u64) < store.limits.retained && store.accounts.retained < store.limits.memory);
-        retain.is_empty || (has_slot && self.has_room_for(store, log_ref.len, replaced.map_or(0, |old| old.len)))
-    }
-
-    fn has_room_for(&self, store: &Store, len: u32, replaced_len: u32) -> bool {
-        len <= replaced_len || self.bytes() + u64::from(len - replaced_len) <= store.limits.bytes
-    }
-
-    fn retain(&mut self, store: &mut Store, log_ref: LogRef, Retain { key, ttl_ms, is_empty }: Retain) {
-        self.delete_retained(store, &key);
-        if !is_empty {
-            let seq = self.keep(log_ref, ttl_ms.map_or(0, |ttl_ms| self.base.now_ms.saturating_add(ttl_ms).max(1)));
-            store.accounts.retained += accounts::item(key.len());
-            store.retained_keys.insert(seq, key.clone());
-            store.retained.insert(key, seq);
-        }
-    }
-
-    fn delete_retained(&mut self, store: &mut Store, key: &str) -> bool {
-        let Some(&seq) = store.retained.get(key) else { return false };
-        store.forget(seq);
-        self.discard(seq);
-        true
-    }
-
-    /// Delivers copies of one page of retained messages.
-    fn look_up(&self, store: &Store, session: SessionId, lookup: &mqtt::Lookup, out: &mut Vec<Effect>) -> Answer {
-        let prefix = patterns::literal_prefix(&lookup.key);
-        let is_literal = prefix.len() == lookup.key.len();
-        let keys = store.retained.range::<str, _>((Bound::Included(prefix.max(&lookup.from)), Bound::Unbounded));
-        let keys = keys.take_while(|(key, _)| if is_literal { **key == prefix } else { key.starts_with(prefix) });
-        let index = self.base.live_entries.open_index();
-        let mut found = mqtt::Found { index, next_number: self.next_seq(), ..mqtt::Found::default() };
-        let mut bytes = 0;
-        for (visited, (key, seq)) in keys.enumerate() {
-            if bytes >= PAGE_BYTES || visited == PAGE_KEYS || found.count == lookup.count_max {
-                found.next = Some(key.into());
-                break;
-            }
-            let is_wanted = (lookup.before == 0 || *seq < lookup.before) && patterns::matches(&lookup.key, key);
-            let Some(log_ref) = self.get(*seq).filter(|_| is_wanted) else { continue };
-            out.push(Effect::Deliver {
-                session,
-                consumer: COPIES,
-                delivery_id: found.count.into(),
-                get_seq: 0,
-                seq: index,
-                redelivered: false,
-                is_early: false,
-                acquired: 0,
-                failed: 0,
-                modified: None,
-                log_ref,
-            });
-            found.count += 1;
-            bytes += log_ref.len as usize;
-        }
-        Answer::Found(found)
-    }
-
-    /// Adds a session or a retained message from a backup. Limits do not refuse it, and what clients have stored meanwhile
-    /// stays. A session comes back as if its connection had just been lost. Returns false if the state is malformed.
-    fn restore(&mut self, store: &mut Store, log_ref: LogRef, message: &Stored<'_>, state: &queue::Restore) -> bool {
-        if state.own.is_empty() {
-            let mut retain = Retain::of(message);
-            if !state.renews_expiry {
-                retain.ttl_ms = (state.expires_ms > 0).then(|| state.expires_ms.saturating_sub(self.base.now_ms));
-            }
-            if !store.retained.contains_key(&retain.key) {
-                self.retain(store, log_ref, retain);
-            }
-            return true;
-        }
-        let Ok(SavedSession { client_id, expiry_s, holds, will_delay_s, user }) =
-            prost::Message::decode(&state.own[..])
-        else {
-            return false;
-        };
-        if !store.clients.contains_key(client_id.as_str()) {
-            let will = will_delay_s.map(|delay_s| self.keep_will(log_ref, message, delay_s));
-            let mut client = Client { left_ms: self.base.now_ms, expiry_s, user, will, ..Client::default() };
-            for hold in holds {
-                if let Some(&group) = state.queues.get(&hold.queue) {
-                    store.hold(&mut client.holds, &Hold { group, ..hold });
-                }
-            }
-            store.put(client_id.as_str().into(), client);
-        }
-        true
+        let Some(mut backlog) = client.backlog else { return };
+        self.spend(backlog.subscriptions().len() + backlog.lengths().0 as usize);
+        backlog.subscriptions().for_each(|(key, _)| store.routes.subscribe(key, id, None));
+        backlog.remove(Exit::Deleted, self, |_| true);
     }
 }

@@ -7,14 +7,13 @@ use warren_admin::Admin;
 use warren_admin::clients::map_in_turns;
 use warren_admin::protocols::Verb;
 use warren_admin_api::{Arguments, Cause, Failure, Request, Rows};
-use warren_machines::metadata::{Catalog, Destination, Queue};
 use warren_proto::record::SessionId;
 use warren_session::session::describe::ConnectionInfo;
 
 use crate::names::{STORE, client_id};
 use crate::options::Mqtt;
 use crate::settings::Settings;
-use crate::store::{Client, StorePage, StoreQuery};
+use crate::store::{SessionRow, StorePage, StoreQuery};
 use crate::wire::{Status, answer::Kind as Answer, request::Kind};
 
 macro_rules! verb {
@@ -40,8 +39,6 @@ pub(crate) const VERBS: &[Verb] = &[
     verb!("mqtt_subscriptions_here", subscriptions_here),
 ];
 
-/// The sessions of a page share this many subscriptions. Each row also says how many it has in all.
-const SUBSCRIPTIONS_MAX: usize = 10_000;
 /// A retained payload is truncated to this size.
 const PAYLOAD_BYTES_MAX: u64 = 1 << 20;
 /// How often a retained message is looked up, if it is replaced each time before it is read.
@@ -107,25 +104,31 @@ async fn store_page(
 /// The row is a page: `items`, the `from` of the `next` page, and the `total` in the virtual host.
 async fn list_mqtt_sessions(admin: &Admin, request: &Request) -> Rows {
     let page = store_page(admin, request, false, request.name("prefix")).await?;
-    let each_max = SUBSCRIPTIONS_MAX / page.sessions.len().max(1);
+    let each_max = StorePage::subscriptions_max(page.sessions.len());
     // Only its connection knows the subscriptions of a clean session.
-    let sessions = Vec::from_iter(page.sessions.iter().filter_map(|(_, client)| client.owner));
+    let sessions = Vec::from_iter(page.sessions.iter().filter_map(|client| client.owner));
     let question = Request::new("mqtt_subscriptions_here").with("sessions", json!(sessions)).with("each_max", each_max);
     let answers = admin.perform_everywhere(&question).await;
-    let (mut live, catalog) = (BTreeMap::<SessionId, Subscriptions>::from_iter(answers), admin.catalog());
-    let items = page.sessions.iter().map(|(id, client)| {
+    let mut live = BTreeMap::<SessionId, Subscriptions>::from_iter(answers);
+    let items = page.sessions.iter().map(|client| {
         let known = client.owner.and_then(|owner| live.remove(&owner));
-        let (count, shown) = known.unwrap_or_else(|| stored_subscriptions(admin, &catalog, client, each_max));
+        let (count, shown) = known.unwrap_or_else(|| stored_subscriptions(admin, client));
+        let ((messages, bytes, unacknowledged), [messages_max, bytes_max]) = (client.lengths, client.limits);
         json!({
-            "client_id": id,
+            "client_id": client.client_id,
             "connected": client.owner.is_some(),
             "node": client.owner.map(|owner| admin.name_of(owner.node)),
             "connection": client.owner.map(|owner| admin.pid(owner)),
             "disconnected_at": client.owner.is_none().then_some(client.left_ms),
             "expiry_s": client.expiry_s,
-            "expires_at": client.ends_ms(),
-            "has_will": client.will.is_some(),
-            "queue": client.holds.iter().rfind(|hold| hold.filter.is_empty()).map(|hold| &hold.queue),
+            "expires_at": client.ends_ms,
+            "has_will": client.has_will,
+            "messages_ready": messages,
+            "messages_unacknowledged": unacknowledged,
+            "message_bytes_ready": bytes,
+            "max_length": messages_max,
+            "max_length_bytes": bytes_max,
+            "messages_dropped": client.dropped,
             "subscription_count": count,
             "subscriptions": Value::from_iter(shown.iter().map(|(filter, qos)| json!({"filter": filter, "qos": qos}))),
         })
@@ -133,32 +136,12 @@ async fn list_mqtt_sessions(admin: &Admin, request: &Request) -> Rows {
     Ok(vec![json!({"items": Value::from_iter(items), "next": page.next, "total": page.sessions_len}).to_string()])
 }
 
-/// The subscriptions that outlive a connection: the bindings of the session's queues, and its shares.
-fn stored_subscriptions(admin: &Admin, catalog: &Catalog, client: &Client, shown_max: usize) -> Subscriptions {
-    let (Settings { exchange, topics, .. }, (mut count, mut shown)) = (settings(admin), Subscriptions::default());
-    for hold in &client.holds {
-        let Some(Queue { vhost, name, .. }) = catalog.queue_by_group(hold.group).map(|queue| &**queue) else {
-            continue;
-        };
-        let destination = Destination::Queue(name.clone());
-        for binding in catalog.bindings_to(vhost, &destination).filter(|binding| *binding.source == **exchange) {
-            count += 1;
-            if count > shown_max {
-                continue;
-            }
-            let arguments = binding.arguments.unpack();
-            let qos = arguments.get("x-mqtt-subscription-opts").and_then(|it| it.as_table()?.get("qos")?.as_i64());
-            shown.push(match hold.filter.as_str() {
-                // RabbitMQ's bindings have no arguments before MQTT 5, and the queue's name ends with the QoS.
-                "" => (
-                    topics.filter(&binding.routing_key),
-                    qos.map_or_else(|| name.ends_with('1').into(), |qos| qos as u8),
-                ),
-                shared => (shared.to_owned(), hold.options as u8 & 3),
-            });
-        }
-    }
-    (count, shown)
+/// The subscriptions that outlive a connection.
+fn stored_subscriptions(admin: &Admin, client: &SessionRow) -> Subscriptions {
+    let shares = client.holds.iter().filter(|hold| !hold.filter.is_empty());
+    let shares = Vec::from_iter(shares.map(|hold| (hold.filter.clone(), hold.options as u8 & 3)));
+    let own = client.subscriptions.1.iter().map(|(key, qos)| (settings(admin).topics.filter(key), *qos));
+    (client.subscriptions.0 + shares.len(), own.chain(shares).collect())
 }
 
 /// The row is a page, as in [`list_mqtt_sessions`]. It has no payloads.
@@ -194,7 +177,7 @@ async fn delete_retained_message(admin: &Admin, request: &Request) -> Rows {
     change_store(admin, request, Kind::DeleteRetained(routing_key(admin, topic)?), no_retained(topic)).await
 }
 
-/// Closes the session's connection, publishes its will, and deletes its queue.
+/// Closes the session's connection, publishes its will, and drops its messages.
 async fn delete_mqtt_session(admin: &Admin, request: &Request) -> Rows {
     let id = client_id(request.name("client_id"));
     let missing = Failure::new(Cause::NotFound, format!("client id '{id}' has no session"));

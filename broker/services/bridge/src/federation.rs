@@ -30,6 +30,9 @@ use crate::pump::Plan;
 use crate::run::{Connected, Run};
 use crate::status::Report;
 
+/// If a protocol's store has more filters on the exchange, the upstream is bound with `#` in their place.
+const FILTERS_MAX: usize = 256;
+
 /// The argument that lists the brokers through which a binding has come, the latest first.
 const BOUND_FROM: &str = "x-bound-from";
 const ORIGINAL_EXCHANGE: &str = "x-original-exchange";
@@ -192,11 +195,14 @@ impl<'a> ExchangeLink<'a> {
     fn wanted_bindings(&self) -> BTreeSet<Binding> {
         let catalog = self.dial.context.catalog();
         let bindings = catalog.bindings_from(self.dial.vhost, &self.link.local);
-        bindings
-            .filter_map(|binding| {
-                Some((ShortStr::cut(&binding.routing_key), self.passed_on(binding.arguments.unpack())?))
-            })
-            .collect()
+        let mut all = Vec::from_iter(bindings.map(|it| (ShortStr::cut(&it.routing_key), it.arguments.unpack())));
+        for filters in catalog.stored_filters(self.dial.vhost, &self.link.local) {
+            match filters.keys.len() > FILTERS_MAX {
+                true => all.push((ShortStr::cut("#"), Table::new())),
+                false => all.extend(filters.keys.iter().map(|key| (ShortStr::cut(key), Table::new()))),
+            }
+        }
+        all.into_iter().filter_map(|(key, arguments)| Some((key, self.passed_on(arguments)?))).collect()
     }
 
     /// Adds this hop to a binding's arguments. `None` if it has made all its hops, or comes from the upstream.

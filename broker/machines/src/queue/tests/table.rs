@@ -5,12 +5,13 @@
 //! new [OPTION]...                    creates an empty queue. Options: limit=N (delivery limit), auto-delete, quorum,
 //!                                      ttl=MS, expires=MS, len=N, bytes=N, reject, reject-dlx, dead-letters, single,
 //!                                      max-priority=N, retry=MS [retry-max=MS] [retry-failed] [retry-returned],
-//!                                      deduplicates, at-least-once, dead-letters-max=N, expired-max=N
+//!                                      deduplicates, at-least-once, dead-letters-max=N, expired-max=N,
+//!                                      policy=DEFINITION (for all parts of a store)
 //! A COMMAND[; COMMAND]...            session A sends a batch, which becomes a log entry. Commands:
 //!                                      publish N [ttl=MS] [priority=N] [body=BYTES] [origin=GROUP:ID:FLOOR] [key=N]
 //!                                      get [no-ack] · peek POSITION · purge · stat · delete [if-unused] [if-empty]
 //!                                      attach C [prefetch=N] [priority=N] [no-ack] [exclusive] [timeout=MS]
-//!                                               [allowance=N] [link] [device]
+//!                                               [allowance=N] [link]
 //!                                      credit C N · grant C UPTO [allowance=N] [echo=N] [drain]
 //!                                      cancel C [requeue]
 //!                                      receipt C DELIVERY RANGE [acquired=N] [settled] · fenced TERM
@@ -18,7 +19,6 @@
 //!                                      ack|discard|reject|release RANGE[,RANGE]...
 //!                                      modify RANGE [failed] [undeliverable] [at=MS]
 //!                                      garbage (a command that cannot be decoded) · skip (leaves out one number)
-//!                                      pubrec RANGES · pubcomp RANGES (the two steps of a delivery)
 //! A again FROM [TO]                  session A sends its commands from number FROM on (up to TO) again
 //! tick                               an entry that only lets time pass
 //! delivered RANGE[,RANGE]...         these dead letters were delivered to all their target queues
@@ -157,6 +157,10 @@ fn config(words: &[&str]) -> Config {
                 returned: !words.contains(&"retry-failed"),
                 min_ms,
                 max_ms: option(words, "retry-max").unwrap_or(min_ms),
+            }),
+            policies: option(words, "policy").map_or_else(Box::default, |definition: String| {
+                let rest = r#""vhost":"","name":"p","operator":false,"pattern":"","apply_to":"All","priority":0"#;
+                format!(r#"[{{"definition":{definition},{rest}}}]"#).into()
             }),
             ..Arguments::default()
         },
@@ -394,7 +398,7 @@ fn push(batch: &mut BatchWriter, command: &str) {
             priority: option(&words, "priority").unwrap_or(0),
             timeout_ms: option(&words, "timeout").unwrap_or(0),
             allowance: option(&words, "allowance"),
-            holder: flag("device").then_some(queue::LeaseHolder { bridge: queue::LeaseHolder::CLIENT, epoch: 1 }),
+
             upto: flag("link").then_some(0),
             ..queue::Attach::default()
         })),
@@ -492,7 +496,9 @@ fn describe(effect: &Effect) -> String {
         } => {
             let recipient = match *consumer {
                 0 => format!("get {get_seq}"),
-                COPIES => format!("lookup#{delivery_id}"),
+                COPIES => {
+                    return format!("{} copy {seq}/{delivery_id}/{get_seq} <- entry {}", name(*session), log_ref.index);
+                }
                 _ => format!("{consumer}#{delivery_id}"),
             };
             let mut text = format!("{} {recipient} <- message {seq}, entry {}", name(*session), log_ref.index);

@@ -99,7 +99,7 @@ fn nothing_is_lost_or_copied_between_mqtt_clients() {
     assert!(
         [got.client_id, got.forwarded, got.payload].iter().all(|part| payload.as_ptr_range().contains(&part.as_ptr()))
     );
-    assert!(is_retained(&Stored::decode(&payload).expect("a message")));
+    assert!(publisher_of(&Stored::decode(&payload).expect("a message")).1);
 }
 
 #[test]

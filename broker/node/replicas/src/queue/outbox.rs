@@ -23,7 +23,7 @@ use rustc_hash::FxHashMap;
 use warren_cluster::transport::Envelope;
 use warren_cluster::{GroupId, NodeId};
 use warren_directory::directory::{Directory, LeaderEpoch};
-use warren_machines::base::{Effect, LogRef};
+use warren_machines::base::{COPIES, Effect, LogRef};
 use warren_proto::queue::Resync;
 use warren_proto::record::{Events, SessionId};
 
@@ -307,7 +307,7 @@ impl Outbox {
     /// that it names, because the resync repeats them.
     pub(super) fn on_resync(&mut self, request: &Resync) {
         if self.deferred_counts.contains_key(&request.session()) {
-            let named: BTreeSet<u32> = request.consumers.iter().map(|asked| asked.consumer).collect();
+            let named: BTreeSet<u32> = request.consumers.iter().map(|asked| asked.consumer).chain([COPIES]).collect();
             self.drop_unread(|session, consumer, _| session == request.session() && named.contains(&consumer));
         }
     }

@@ -8,10 +8,8 @@ use warren_machines::client::{ChannelId, RequestKind};
 use warren_machines::metadata::{Change, DeclareQueue, Kind, NodeIncarnation, Placement, Queue, place_hidden_queue};
 use warren_model::name::{ClientId, UserName};
 use warren_model::types::Table;
-use warren_proto::queue::Receipts;
 use warren_proto::record::Command;
 
-use super::ledger::Ledger;
 use super::publish::Message;
 use super::{Certificate, Operation, Refusal, Session, Step};
 
@@ -19,8 +17,6 @@ use super::{Certificate, Operation, Refusal, Session, Step};
 pub enum Call<'a> {
     /// A request to its own machine, which may name the user, and the message that goes with it.
     Own(&'a mut dyn FnMut(&UserName) -> Vec<u8>, Option<&'a Message<'a>>),
-    /// See [`Command::Receipts`].
-    Receipts(Receipts),
     /// See [`Command::Room`].
     Room(u32),
 }
@@ -42,8 +38,8 @@ impl Session {
         self.login.tls.as_ref()?.peer.as_ref()
     }
 
-    /// Sets what `{client_id}` stands for in topic permissions. The client's deliveries have ids that follow from
-    /// the numbers of their messages, so it gets none whose publish could still be lost.
+    /// Sets what `{client_id}` stands for in topic permissions. The client's messages are delivered only once they are
+    /// committed.
     pub fn identify_client(&mut self, id: ClientId) {
         (self.permissions.client_id, self.queues.speculates) = (Some(id), false);
     }
@@ -84,27 +80,31 @@ impl Session {
         )
     }
 
-    /// Checks the permissions for a message, and returns the group ids of those of its queues that refuse messages when
-    /// they are full, ascending.
-    pub fn limited_queues(&mut self, message: &Message<'_>) -> Result<Vec<u64>, Refusal> {
-        let (groups, catalog) = (self.route(message)?.groups, self.catalog());
+    /// Checks the permissions for a message. Returns the group ids of those of its queues that refuse messages when they are
+    /// full, ascending; `None` if it has no route.
+    pub fn limited_queues(&mut self, message: &Message<'_>) -> Result<Option<Vec<u64>>, Refusal> {
+        let (targets, catalog) = (self.route(message)?, self.catalog());
         let is_limited = |group: &u64| catalog.queue_by_group(*group).is_some_and(|it| it.settings.refuses_when_full());
-        Ok(groups.iter().copied().filter(is_limited).collect())
+        Ok(targets.is_routed.then(|| targets.groups.iter().copied().filter(is_limited).collect()))
+    }
+
+    /// Whether all queues but these have applied what the session has sent to them.
+    pub fn is_applied_except(&self, is_excepted: impl Fn(u64) -> bool) -> bool {
+        self.queues.groups().all(|group| is_excepted(group) || self.queues.has_applied_all(group))
     }
 
     /// Calls the queue with this group id. The protocol has [checked](Session::check) the permissions for that.
     pub fn call(&mut self, channel: ChannelId, group: u64, call: Call<'_>, expect: Expect) {
         let (mut payload, request) = (BytesMut::new(), &mut Vec::new());
-        let (command, message) = match call {
+        let command = match call {
             Call::Own(encode, message) => {
                 *request = encode(&self.principal.name);
                 if let Some(message) = message {
                     message.to_publish(&self.annotations(message)).encode(&mut payload);
                 }
-                (Command::Call { offset: 0, payload: &payload, request }, message)
+                Command::Call { offset: 0, payload: &payload, request }
             }
-            Call::Receipts(receipts) => (Command::Receipts(receipts), None),
-            Call::Room(size) => (Command::Room(size), None),
+            Call::Room(size) => Command::Room(size),
         };
         match (expect, self.ledgers.get(channel)) {
             (Expect::Nothing, _) => self.queues.client(group).tell(&command, payload.len(), None, self.now_ms),
@@ -112,26 +112,27 @@ impl Session {
             (Expect::Reply(number), _) => self.ask(group, channel, RequestKind::Call(number), &command),
             (Expect::Confirm, Some(ledger)) => {
                 let tag = ledger.confirms.as_mut().expect("the channel has confirms").publish(1);
-                if let Some(message) = message {
-                    let (size, routed) = (message.body_len(), RoutingOutcome::Routed(1));
-                    ledger.tally.publish(&mut self.tally, &message.exchange, &[group].into(), size, routed, Some(tag));
-                }
-                ledger.tally.uncounted_confirms += usize::from(message.is_none());
+                ledger.tally.uncounted_confirms += 1;
                 self.queues.client(group).tell(&command, payload.len(), Some((channel, tag)), self.now_ms);
             }
         }
     }
 
-    /// Gives a message to the store with this group id, if the user may publish it. It is confirmed as a publish is, but
-    /// neither routed nor counted.
-    pub fn publish_to(&mut self, channel: ChannelId, message: &Message<'_>, store: u64) -> Result<(), Refusal> {
-        self.check_target(&message.exchange, Some(&message.routing_key))?;
-        let annotations = self.annotations(message);
-        let Some(Ledger { confirms: Some(confirms), tally, .. }) = self.ledgers.get(channel) else { return Ok(()) };
-        let confirm = (!message.is_settled).then(|| (channel, confirms.publish(1)));
-        tally.uncounted_confirms += usize::from(confirm.is_some());
-        self.queues.client(store).publish(&message.to_publish(&annotations), confirm, self.now_ms);
-        Ok(())
+    /// Publishes a message through the store with this group id, which routes it as `request` says. The protocol has checked
+    /// the permissions with [`Session::limited_queues`].
+    pub fn forward(&mut self, channel: ChannelId, store: u64, request: &[u8], message: &Message<'_>) {
+        let (groups, mut payload) = (Arc::from([store]), BytesMut::new());
+        if self.is_traced {
+            let routed = self.route(message).unwrap_or_default();
+            self.trace_publish(channel, message, &routed.groups);
+        }
+        message.to_publish(&self.annotations(message)).encode(&mut payload);
+        let Some(ledger) = self.ledgers.get(channel) else { return };
+        let tag = ledger.confirms.as_mut().filter(|_| !message.is_settled).map(|confirms| confirms.publish(1));
+        let (size, routed) = (message.body_len(), RoutingOutcome::Routed(1));
+        ledger.tally.publish(&mut self.tally, &message.exchange, &groups, size, routed, tag);
+        let command = Command::Call { offset: 0, payload: &payload, request };
+        self.queues.client(store).tell(&command, payload.len(), tag.map(|tag| (channel, tag)), self.now_ms);
     }
 
     /// Counts messages from the inbox or the store for the statistics: those sent without and with an id, and those

@@ -53,7 +53,7 @@ pub enum Event {
     Active(ChannelId, u32, bool),
     /// The answer to the [call](Session::call) with this number.
     Replied(ChannelId, u8, Box<Result<Reply, Refusal>>),
-    /// A protocol's machine sends copies of messages, before the answer that they belong to.
+    /// A protocol's machine sends messages, which precede the answers that have come with them.
     Copies(Vec<Delivery>),
     /// The inbox has the messages at these positions for the client. The protocol must not keep the round.
     Round(Arc<Round>, Vec<u32>),

@@ -93,7 +93,7 @@ pub(crate) struct Targets {
     pub(crate) groups: Arc<[u64]>,
     /// Whether a queue other than an exchange's history gets the message, at once or after a delay.
     pub(super) is_routed: bool,
-    /// The message's TTL in each hidden queue, after the queue's group id. A delayed exchange's queue keeps the message
+    /// The message's TTL in each hidden queue of an exchange, after the queue's group id. A delayed exchange's queue keeps the message
     /// until it is due; an exchange's history queue keeps it without a time limit.
     hidden_ttls: Vec<(u64, Option<u64>)>,
     /// The clients that get the message, if it is a direct reply.
@@ -104,7 +104,7 @@ pub(crate) struct Targets {
 
 impl Targets {
     pub(crate) fn of(queues: &[Arc<Queue>], arrival: &RoutingInput<'_>) -> Self {
-        let hidden = queues.iter().filter(|queue| queue.is_hidden());
+        let hidden = queues.iter().filter(|queue| queue.is_delay() || queue.is_history());
         Self {
             groups: queues.iter().map(|queue| queue.group).collect(),
             is_routed: queues.iter().any(|queue| !queue.is_history()),
@@ -114,7 +114,7 @@ impl Targets {
         }
     }
 
-    /// The TTL of the message in that queue. `own_ms` is its own TTL, which applies in all queues that are not hidden.
+    /// The TTL of the message in that queue. `own_ms` is its own TTL, which applies in all queues but those of exchanges.
     pub(crate) fn ttl_ms(&self, group: u64, own_ms: Option<u64>) -> Option<u64> {
         self.hidden_ttls.iter().find(|(hidden, _)| *hidden == group).map_or(own_ms, |(_, ttl_ms)| *ttl_ms)
     }

@@ -154,6 +154,8 @@ impl Admin {
         }
         batches.push(batch);
         match one_shot::apply(self.directory.clone(), queue.group, batches, STEP_TIMEOUT).await {
+            // A store answers an empty call once all nodes route by the subscriptions that it has got.
+            Some(true) if role(queue) == Role::Store => self.call_machine(queue.group, &[]).await.map(drop),
             Some(true) => Ok(()),
             Some(false) if role(queue) == Role::Stream => Err(failed(
                 Cause::Invalid,

@@ -20,6 +20,11 @@ function Subscriptions({ subscriptions, subscription_count: all }) {
     ${all > shown.length && html`<small class="muted">and ${count(all - shown.length)} more</small>`}`;
 }
 
+function Messages({ messages_ready: ready, messages_unacknowledged: sent, max_length: max, messages_dropped: dropped }) {
+  return html`${count(ready + sent)}${max !== null && html` <small class="muted">of ${count(max)}</small>`}
+    ${dropped > 0 && html`<div><small class="muted">${count(dropped)} dropped</small></div>`}`;
+}
+
 /** The two lists, by their part of the path. `name` is the field that identifies a row, and `deletion` its confirmation. */
 const LISTS = {
   sessions: {
@@ -27,7 +32,7 @@ const LISTS = {
     one: "session",
     name: "client_id",
     hint: "Beginning of a client id",
-    columns: (vhost) => [
+    columns: () => [
       { name: "client_id", title: "Client id", cell: (row) => html`<span class="name">${row.client_id}</span>` },
       {
         name: "state",
@@ -37,7 +42,7 @@ const LISTS = {
           ${row.has_will && html` <${Badge}>will<//>`}`,
       },
       { name: "subscriptions", title: "Subscriptions", rank: 2, cell: Subscriptions },
-      { name: "queue", title: "Messages", rank: 3, cell: ({ queue }) => (queue ? html`<${Link} at=${["queues", vhost, queue]}>Its queue<//>` : "–") },
+      { name: "messages", title: "Messages", rank: 3, isNumber: true, cell: Messages },
       { name: "ends", title: "Ends", rank: 3, cell: (row) => (row.connected ? (row.expiry_s === 0 ? "with its connection" : "–") : left(row.expires_at)) },
     ],
     deletion: (id) => ({

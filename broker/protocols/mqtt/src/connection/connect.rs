@@ -1,13 +1,15 @@
 //! CONNECT and DISCONNECT: the login, the virtual host, and the client's session in the store.
 
+use crate::settings::Settings;
 use bytes::Bytes;
 use warren_machines::auth::{Identity, Mechanism, PlainCredentials, may_connect_from};
 use warren_model::name::RoutingKey;
 use warren_model::types::{ShortStr, Table, Value};
-use warren_session::session::{End, Need, Reason, Request};
+use warren_session::session::{End, Expect, Need, Reason, Request};
 
 use super::deliver::WINDOW_MAX;
 use super::job::{Awaits, Progress, Stop, Task};
+use super::subscribe::SESSIONS_FULL;
 use super::{Client, Connection, State, fault, protocol_error};
 use crate::codec::{Code, Connect, Fault, Packet, Properties, Publish, Qos, Version};
 use crate::names::{RECEIVE_MAX, SMALL_WILL_BYTES, STORE, client_id, session_queue};
@@ -29,12 +31,8 @@ pub(super) struct Connecting {
     has_begun: bool,
     /// For CONNACK.
     properties: Properties,
-    /// The store gets Clean Start: the client has asked for it, or its session has lost a queue.
-    starts_over: bool,
     /// The store has said that the session is another user's.
     is_foreign: bool,
-    /// The catalog may have lacked some of the session's bindings, so the job has waited for the metadata.
-    has_caught_up: bool,
     /// The question that the store has got, and its answer if that has made this connection the owner.
     attempt: Option<mqtt::Connect>,
     connected: Option<mqtt::Connected>,
@@ -94,9 +92,9 @@ impl Connection {
         self.session.introduce(&listed).map_err(fault)?;
         self.session.identify_client(self.client.id.clone());
 
-        let (starts_over, will) = (clean_start, connect.will);
+        let will = connect.will;
         let bytes = will.as_ref().map_or(0, |will| will.encoded_len(Version::V5));
-        let connecting = Connecting { vhost, will, properties, starts_over, ..Connecting::default() };
+        let connecting = Connecting { vhost, will, properties, ..Connecting::default() };
         self.put_job(Task::Connect(Box::new(connecting)), bytes, Awaits::Answer);
         self.session.log_in(Ok(identity));
         Ok(())
@@ -175,51 +173,37 @@ impl Connection {
         }
         let (Some(attempt), Some(connected)) = (&connecting.attempt, &mut connecting.connected) else { return Ok(()) };
         let catalog = self.session.catalog();
-        for missing in connected.holds.iter_mut().filter(|hold| !catalog.has_queue(hold.group)) {
+        for missing in connected.holds.iter_mut().filter(|hold| hold.group > 0 && !catalog.has_queue(hold.group)) {
             if catalog.routing_version() < missing.group {
                 return Err(self.pause(progress));
             }
-            // The queue was deleted. If it was the session's own, the client must learn that it has no session.
+            // The queue was deleted. A shared subscription needs another one, and an imported session does without it.
             if !self.renew_share(missing, progress)? {
-                (connecting.starts_over, connecting.attempt, connecting.connected) = (true, None, None);
-                return Err(self.pause(progress));
+                self.call(self.store, Question::LetGo(std::mem::take(missing).queue), None, Expect::Nothing);
             }
         }
+        connected.holds.retain(|hold| hold.group > 0);
         // A new queue cannot have the name of one that is pending deletion.
         for found in &attempt.found {
             if !connected.holds.contains(found) && catalog.has_queue(found.group) {
                 return Err(self.request(Request::DeleteGroup(found.group), progress));
             }
         }
-        (self.client.epoch, self.client.is_persistent) =
-            (connected.epoch, connected.is_present || self.client.expiry_s > 0);
-        // The bindings are the subscriptions, and they are only read once.
-        let bindings = connected.bindings.unwrap_or_default();
-        if catalog.routing_version() < bindings.routing_version && !connecting.has_caught_up {
-            connecting.has_caught_up = true;
-            return Err(self.request(Request::Barrier, progress));
-        }
-        self.check_subscriptions(&connected.holds, progress)?;
+        self.client.is_persistent = connected.is_present || self.client.expiry_s > 0;
+        self.check_subscriptions(connected, progress)?;
+        self.adopt_bindings(connected, progress)?;
         for hold in &connected.holds {
             self.consume(hold)?;
         }
-        // From here on the previous owner can record no receipt, because its consumer has ended.
-        let receipts = match self.subscriptions.own_queue() {
-            Some(group) => self.ask((group, Question::Receipts(Default::default())), None, progress)?,
-            None => Status::Done.into(),
-        };
-        self.load_subscriptions(&connected.holds);
-        self.client.has_lowered_qos = bindings.has_lowered_qos;
-        self.client.generation = bindings.generation.wrapping_add((bindings.routing_version == u64::MAX).into());
-        if connecting.has_caught_up {
-            self.record_bindings(catalog.routing_version());
-        }
-        self.publishes.unreleased = connected.unreleased.iter().map(|id| *id as u16).collect();
+        connected.subscriptions.iter().for_each(|filter| _ = self.subscriptions.insert(filter));
+        self.publishes.resume(connected);
         let properties = std::mem::take(&mut connecting.properties);
         self.send(&Packet::ConnAck { is_present: connected.is_present, code: Code::SUCCESS, properties });
         (self.state, self.first_packet_ms) = (State::Connected, Some(self.session.now_ms() + FIRST_PACKET_MS));
-        self.resume_retained(&connected.pending);
-        Ok(self.on_receipts(receipts)?)
+        if self.client.is_persistent {
+            self.resume_backlog(&connected.received);
+        }
+        Ok(())
     }
 
     /// Makes this connection the owner of its client id.
@@ -249,7 +233,7 @@ impl Connection {
                 let (found, settings) = (self.find_queues()?, self.settings());
                 mqtt::Connect {
                     client_id: (&self.client.id).into(),
-                    clean_start: connecting.starts_over,
+                    clean_start: self.client.clean_start,
                     expiry_s: self.client.expiry_s,
                     will_delay_s: connecting.will.as_ref().and_then(|will| will.properties.will_delay_s).unwrap_or(0),
                     is_forced: self.session.now_ms() >= progress.began_ms + TAKEOVER_MS,
@@ -257,12 +241,7 @@ impl Connection {
                     // The session fills it in.
                     user: 0,
                     may_replace: connecting.is_foreign,
-                    limits: Some(mqtt::Limits {
-                        sessions: settings.sessions_max,
-                        retained: settings.retained_max,
-                        bytes: settings.retained_bytes_max,
-                        memory: settings.store_memory_max,
-                    }),
+                    limits: Some(limits(settings)),
                 }
             }
         };
@@ -270,11 +249,12 @@ impl Connection {
         match self.ask((store.group, Question::Connect(attempt)), will.as_ref(), progress)? {
             Answer::Connected(connected) => Ok(connected),
             full if full == Status::Full.into() => {
-                let text = "the virtual host's sessions have reached mqtt.sessions_max or limits.client_memory_max";
+                let text = format!("the virtual host has mqtt.sessions_max sessions, or {SESSIONS_FULL}");
                 Err(Fault::new(Code::QUOTA_EXCEEDED, text).into())
             }
             full if full == Status::NoRoomForWill.into() => {
-                let text = "the virtual host's wills have reached mqtt.retained_bytes_max or limits.client_memory_max";
+                let text = "the wills have reached mqtt.retained_bytes_max, mqtt.user_bytes_max, mqtt.user_memory_max or \
+                            limits.client_memory_max";
                 Err(Fault::new(Code::QUOTA_EXCEEDED, text).into())
             }
             other => {
@@ -285,7 +265,7 @@ impl Connection {
         }
     }
 
-    /// The queues that have the names of this client's. Whoever gets the client id can read them, or have them deleted.
+    /// The [imported](super::imported) queues that have the names of this client's. Whoever gets the client id can read them, or have them deleted.
     fn find_queues(&mut self) -> Result<Vec<Hold>, Stop> {
         let (catalog, mut found) = (self.session.catalog(), Vec::new());
         for name in [Qos::AtMostOnce, Qos::AtLeastOnce].map(|qos| session_queue(&self.client.id, qos)) {
@@ -344,7 +324,22 @@ impl Connection {
     fn tell_disconnect(&mut self, keeps_will: bool) {
         let request = Question::Disconnect(mqtt::Disconnect { keeps_will, expiry_s: self.client.expiry_s });
         if self.store > 0 {
-            self.notify_store(request);
+            self.call(self.store, request, None, Expect::Nothing);
         }
+    }
+}
+
+/// What a store is told with each CONNECT.
+fn limits(settings: &Settings) -> mqtt::Limits {
+    mqtt::Limits {
+        sessions: settings.sessions_max,
+        retained: settings.retained_max,
+        bytes: settings.retained_bytes_max,
+        memory: settings.store_memory_max,
+        user_memory: settings.user_memory_max.min(settings.store_memory_max / 2),
+        user_bytes: settings.user_bytes_max,
+        absent_len: settings.absent_messages_max,
+        absent_bytes: settings.absent_bytes_max,
+        keeps_qos_0: settings.absent_keeps_qos0,
     }
 }

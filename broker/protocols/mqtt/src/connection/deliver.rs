@@ -1,10 +1,9 @@
-//! Messages for the client: [retained](super::retained) ones first, then those from the inbox and the session's queues
-//! in their order.
+//! Messages for the client: [retained](super::retained) ones first, then those from the inbox, the store and the shared
+//! subscriptions' queues in their order.
 //!
-//! The connection matches each message with its own subscriptions, which gives the QoS, the identifiers and No Local.
-//!
-//! The packet id of a message from the session's own queue follows from its number there, so every later connection uses
-//! the same one. With QoS 2, PUBREL waits until the queue has the receipt: see the machines' `queue/receipts.rs`.
+//! The connection matches each message with its own subscriptions, which gives the identifiers and the retain flag. The QoS and
+//! the packet id of a message from the store are the store's, so every later connection uses the same. With QoS 2, PUBREL waits
+//! until the store has heard of PUBREC.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -13,25 +12,23 @@ use warren_directory::directory::Round;
 use warren_model::exchange::patterns;
 use warren_model::message::content::Content;
 use warren_model::mqtt::message::Outgoing;
-use warren_proto::queue::{Receipts, Unreleased};
 use warren_proto::record::{Delivery, Outcome, Stored};
 use warren_session::session::{Expect, Parcel, Tags};
 
-use super::call::{self, Order};
-use super::retained::done;
-use super::subscribe::Subscription;
-use super::{Connection, RECEIPTS, State, protocol_error, taken_over};
+use super::{Connection, SETTLE, State, protocol_error, taken_over};
 use crate::codec::{Code, Fault, PACKET_LEN_MAX, Packet, Publish, Qos};
 use crate::metrics::METRICS;
-use crate::store::PAGE_KEYS;
-use crate::wire::{answer::Kind as Answer, request::Kind as Question};
+use crate::names::{SESSION_IDS, is_hidden};
+use crate::wire::{Handout, Settle, Status, Subscription, answer::Kind as Answer, request::Kind as Question};
 
-/// The packet ids up to this one are for the session's own queue, and the others are the connection's.
-const QUEUE_IDS: u16 = 60_000;
-
-/// The most unacknowledged deliveries. The connection has packet ids for them and a page of retained messages.
+/// The most unacknowledged deliveries. The connection has packet ids of its own for so many.
 pub(super) const WINDOW_MAX: u16 = 4_096;
-const _: () = assert!(WINDOW_MAX as usize + PAGE_KEYS <= (u16::MAX - QUEUE_IDS) as usize);
+const _: () = assert!(WINDOW_MAX as u64 + SESSION_IDS <= u16::MAX as u64);
+
+/// A settlement takes up to two commits to reach the store, and its deliveries one more to come back. So that the client does
+/// not wait for those, the store sends ahead of its window by this many times what it has last settled, up to a limit.
+const READ_AHEAD: usize = 4;
+const READ_AHEAD_MAX: usize = 1_024;
 
 /// While this much waits for the socket, further messages are not encoded.
 const OUTPUT_BYTES_MAX: usize = 1 << 20;
@@ -43,62 +40,77 @@ pub(super) const TEXT_BYTES: usize = 512;
 #[derive(Default)]
 pub(super) struct Deliveries {
     waiting: VecDeque<Waiting>,
-    /// The next message waits for a packet id.
-    pub(super) is_stalled: bool,
+    /// The next message waits for room in the window.
+    is_stalled: bool,
     /// The deliveries with QoS 1 or 2 that are not complete, by their packet ids.
-    pub(super) flights: BTreeMap<u16, Flight>,
+    flights: BTreeMap<u16, Flight>,
     /// Counts the connection's own packet ids.
     last_id: u64,
-    /// What the session's own queue has yet to be told, and what it has been told and not answered.
-    receipts: Receipts,
-    asked_receipts: Option<Box<Receipts>>,
+    /// Set for a persistent session from CONNACK on.
+    backlog: Option<Box<Backlog>>,
     /// The topics that have aliases, from 1 on.
     aliases: Vec<String>,
     /// See [`warren_session::session::Session::count_deliveries`].
     counts: [u64; 3],
 }
 
-/// A message that is not sent yet.
+/// How far the connection has come with the store's deliveries.
+#[derive(Default)]
+struct Backlog {
+    /// The numbers of the last one that has arrived, and of the last one that was passed on.
+    arrived: u64,
+    passed_on: u64,
+    /// What the store has yet to be told.
+    settle: Settle,
+    /// Set while it has not answered: the deliveries whose PUBRELs wait for that.
+    asked: Option<Vec<u64>>,
+}
+
+/// A message that is not sent yet, mostly as its publish payload.
 pub(super) enum Waiting {
-    /// The publish payload of a message from the inbox.
+    /// From the inbox.
     Live(Bytes),
-    /// That of a retained message for the first lookup, and the packet id that the store has for it, or 0.
-    Retained(Bytes, u16),
+    /// From a lookup for this subscription.
+    Retained(Bytes, Subscription),
+    Stored(Bytes, Handout),
     Queued(Box<Delivery>),
 }
 
 #[derive(Clone, Copy)]
-pub(super) struct Flight {
+struct Flight {
     awaits: Awaits,
-    /// The delivery tag, if the message is from a queue and not settled; else 0.
-    tag: u64,
-    /// The message's number, if it is from the session's own queue; else 0.
-    seq: u64,
-    /// Whether it is a retained message that the store has as pending.
-    is_pending: bool,
+    origin: Origin,
+}
+
+/// Who has to hear of a delivery's end.
+#[derive(Clone, Copy)]
+enum Origin {
+    Nobody,
+    /// The store, by this number.
+    Store(u64),
+    /// A queue, by this delivery tag.
+    Queue(u64),
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Awaits {
+enum Awaits {
     PubAck,
     PubRec,
+    /// The store's answer to the PUBREC.
+    Store,
     PubComp,
-    /// The answer of the session's own queue or the store to a receipt, or to its completion.
-    Queue,
-}
-
-impl Flight {
-    pub(super) fn pending(awaits: Awaits) -> Self {
-        Self { awaits, tag: 0, seq: 0, is_pending: true }
-    }
 }
 
 impl Waiting {
     fn payload(&self) -> &Bytes {
         match self {
-            Self::Live(payload) | Self::Retained(payload, _) => payload,
+            Self::Live(payload) | Self::Retained(payload, _) | Self::Stored(payload, _) => payload,
             Self::Queued(delivery) => &delivery.payload,
         }
+    }
+
+    fn bytes(&self) -> usize {
+        WAITING_BYTES + self.payload().len()
     }
 }
 
@@ -114,19 +126,41 @@ impl Deliveries {
 }
 
 impl Connection {
+    /// Begins the deliveries of a persistent session, after CONNACK. Earlier connections have had PUBREC for these.
+    pub(super) fn resume_backlog(&mut self, received: &[u64]) {
+        let settle = Settle { missing_after: Some(0), ..Settle::default() };
+        self.deliveries.backlog = Some(Box::new(Backlog { settle, ..Backlog::default() }));
+        received.iter().for_each(|number| self.release(*number));
+    }
+
+    fn add_waiting(&mut self, message: Waiting) {
+        self.session.count_untaken(message.bytes(), 0);
+        self.deliveries.waiting.push_back(message);
+    }
+
     pub(super) fn on_delivery(&mut self, delivery: Delivery) {
-        self.session.count_untaken(WAITING_BYTES + delivery.payload.len(), 0);
-        self.deliveries.waiting.push_back(Waiting::Queued(Box::new(delivery)));
+        self.add_waiting(Waiting::Queued(Box::new(delivery)));
+    }
+
+    /// Takes a delivery from the store, which may be a repeat, or come after one that a peer link has lost.
+    pub(super) fn on_stored(&mut self, delivery: Delivery) {
+        let Some(backlog) = &mut self.deliveries.backlog else { return self.retained.add_part(&delivery) };
+        let handout = Handout::of(&delivery);
+        if handout.previous > backlog.arrived {
+            backlog.settle.missing_after = Some(backlog.arrived);
+        } else if handout.number > backlog.arrived {
+            backlog.arrived = handout.number;
+            self.add_waiting(Waiting::Stored(delivery.payload, handout));
+        }
     }
 
     /// Takes messages from the inbox. They can wait nowhere else, so a client that is too far behind loses them.
     pub(super) fn on_round(&mut self, round: &Round, picks: &[u32]) -> Result<(), Fault> {
         let mut qos_max = None;
         for payload in picks.iter().map(|pick| &round.messages[*pick as usize]) {
-            let (message, is_full) = (Waiting::Live(payload.clone()), self.session.is_untaken_full());
-            if !is_full {
-                self.session.count_untaken(WAITING_BYTES + payload.len(), 0);
-                self.deliveries.waiting.push_back(message);
+            let message = Waiting::Live(payload.clone());
+            if !self.session.is_untaken_full() {
+                self.add_waiting(message);
                 continue;
             }
             // Its filters may be so costly that the turn is over before the round is.
@@ -157,36 +191,35 @@ impl Connection {
             && !self.job.as_ref().is_some_and(|job| job.is_subscribe())
     }
 
+    fn next_list(&mut self) -> &mut VecDeque<Waiting> {
+        if self.retained.is_empty() { &mut self.deliveries.waiting } else { &mut self.retained.page }
+    }
+
     pub(super) fn send_deliveries(&mut self) {
         let mut topic = String::new();
         while self.can_deliver() && self.session.may_work() {
             self.session.add_work(1);
-            // The standard wants repeats first. They are also older than what a new lookup finds.
-            let is_repeat = matches!(self.deliveries.waiting.front(), Some(Waiting::Queued(it)) if it.redelivered);
-            let next = if self.retained.is_empty() || (is_repeat && self.retained.gives_way(self.client.window)) {
-                self.deliveries.waiting.pop_front()
-            } else {
-                self.next_retained()
+            let Some(message) = self.next_list().pop_front() else {
+                self.ask_for_page();
+                continue;
             };
-            let Some(message) = next else { continue };
             let mut publish = self.prepare(&message, std::mem::take(&mut topic));
             if let Some(publish) = publish.as_mut().filter(|publish| publish.qos > Qos::AtMostOnce) {
-                let Some(id) = self.free_id(&message) else {
+                if self.deliveries.flights.len() >= self.client.window.into() {
                     self.deliveries.is_stalled = true;
-                    match message {
-                        Waiting::Retained(payload, id) => self.retained.put_back(payload, id),
-                        other => self.deliveries.waiting.push_front(other),
-                    }
+                    let is_retained = matches!(message, Waiting::Retained(..));
+                    if is_retained { &mut self.retained.page } else { &mut self.deliveries.waiting }
+                        .push_front(message);
                     break;
-                };
-                publish.id = id;
+                }
+                publish.id = if let Waiting::Stored(_, it) = message { id_of(it.number) } else { self.next_id() };
             }
-            self.session.count_untaken(0, WAITING_BYTES + message.payload().len());
+            self.session.count_untaken(0, message.bytes());
             self.transmit(message, publish.as_mut());
             topic = publish.map(|publish| publish.topic).unwrap_or_default();
         }
-        if self.deliveries.waiting.is_empty() {
-            self.deliveries.waiting = VecDeque::new();
+        for list in [&mut self.deliveries.waiting, &mut self.retained.page].into_iter().filter(|it| it.is_empty()) {
+            *list = VecDeque::new();
         }
         if self.deliveries.flights.is_empty() {
             // An emptied tree keeps its root.
@@ -196,35 +229,34 @@ impl Connection {
             let group = Some(self.subscriptions.inbox).filter(|inbox| *inbox > 0).unwrap_or(self.store);
             self.session.count_deliveries(self.channel, group, std::mem::take(&mut self.deliveries.counts));
         }
-        if self.deliveries.asked_receipts.is_none() {
-            self.flush_receipts();
-        }
-        if !self.retained.is_recording() {
-            self.record_pending();
+        let is_due = |backlog: &&mut Backlog| backlog.asked.is_none() && backlog.settle != Settle::default();
+        if let Some(backlog) = self.deliveries.backlog.as_deref_mut().filter(is_due) {
+            let mut settle = std::mem::take(&mut backlog.settle);
+            let read_ahead = READ_AHEAD_MAX.min(READ_AHEAD * (settle.done.len() + settle.rejected.len()));
+            settle.credit = u32::from(self.client.window) + read_ahead as u32;
+            backlog.asked = Some(settle.received.clone());
+            self.call(self.store, Question::Settle(settle), None, Expect::Reply(SETTLE));
         }
     }
 
     /// The packet for a message, without packet id and alias; `None` if the client must not get it. `topic` is a buffer.
-    pub(super) fn prepare(&mut self, message: &Waiting, mut topic: String) -> Option<Publish> {
+    fn prepare(&mut self, message: &Waiting, mut topic: String) -> Option<Publish> {
         let content = Content::read(message.payload(), None).ok()?;
         let key = str::from_utf8(content.routing_key).ok().filter(|key| !key.is_empty())?;
         let topics = self.settings().topics;
         let outgoing = Outgoing::of(&content, topics, self.session.limits().wall_ms);
-        let (source, dup) = match message {
-            Waiting::Queued(delivery) => {
-                let source = self.subscriptions.sources.iter().find(|source| source.consumer == delivery.consumer)?;
-                (Some(source), delivery.redelivered)
+        let source = match message {
+            Waiting::Queued(it) => {
+                Some(self.subscriptions.sources.iter().find(|source| source.consumer == it.consumer)?)
             }
-            Waiting::Retained(..) => (None, self.retained.lookup().is_repeat()),
-            Waiting::Live(_) => (None, false),
+            _ => None,
         };
         let mut publish = Publish::default();
         let (mut is_matched, mut granted) = (false, None);
         let mut add = |pattern: &str, Subscription { options, id }: Subscription, is_new: bool| {
             is_matched = true;
-            let is_hidden = key.starts_with('$') && pattern.starts_with(['*', '+', '#']);
             let is_echo = options.no_local && !is_new && outgoing.client_id == self.client.id.as_bytes();
-            if !is_hidden && !is_echo {
+            if !is_hidden(pattern, key) && !is_echo {
                 granted = granted.max(Some(options.qos));
                 publish.retain |= is_new || (options.retain_as_published && outgoing.retain);
                 publish.properties.subscription_ids.extend((id > 0).then_some(id));
@@ -232,21 +264,25 @@ impl Connection {
         };
         let mut steps = 0;
         match (message, source.and_then(|source| Some((source.shared()?, &source.hold.filter)))) {
-            (Waiting::Retained(..), _) => add(&self.retained.lookup().key, self.retained.lookup().subscription, true),
+            (Waiting::Retained(_, subscription), _) => add("", *subscription, true),
+            (&Waiting::Stored(_, Handout { retained_for: Some(id), .. }), _) => {
+                add("", Subscription { id, ..Subscription::default() }, true)
+            }
             (_, Some((shared, filter))) => add(filter.splitn(3, '/').last()?, shared, false),
             _ => steps = patterns::matching(&self.subscriptions.by_key, key, |key, known| add(key, *known, false)),
         }
         self.session.add_work(steps);
         // A queue may have got the message before its subscription ended, or through an operator's binding.
-        let mut qos = granted.or_else(|| source.filter(|_| !is_matched).map(|_| Qos::AtLeastOnce))?;
-        // With a lower QoS than before, the client would keep the packet id, and drop the next message that has it.
-        if dup && source.is_some() && outgoing.qos == Qos::ExactlyOnce && self.client.has_lowered_qos {
-            qos = Qos::ExactlyOnce;
-        }
-        publish.qos = qos.min(outgoing.qos).min(source.map_or(Qos::ExactlyOnce, |it| it.qos_max()));
-        publish.dup = dup && source.is_none_or(|source| source.shared().is_none());
+        let of_queue = source.filter(|_| !is_matched).map(|_| Qos::AtLeastOnce);
+        (publish.qos, publish.dup) = match message {
+            Waiting::Stored(_, handout) => (handout.qos, handout.is_repeat),
+            _ => {
+                (granted.or(of_queue)?.min(outgoing.qos).min(source.map_or(Qos::ExactlyOnce, |it| it.qos_max())), false)
+            }
+        };
         // The client may have got a message before. With QoS 0 it must not get it twice, and otherwise it waits for it.
-        if (dup && publish.qos == Qos::AtMostOnce) || (!publish.dup && outgoing.expiry_s == Some(0)) {
+        let is_redelivered = matches!(message, Waiting::Queued(delivery) if delivery.redelivered);
+        if (is_redelivered && publish.qos == Qos::AtMostOnce) || (!publish.dup && outgoing.expiry_s == Some(0)) {
             return None;
         }
         topics.topic(key, &mut topic);
@@ -254,67 +290,47 @@ impl Connection {
         Some(Publish { topic, payload: outgoing.payload, ..publish })
     }
 
-    /// The message's number, if it is from the session's own queue.
-    fn own_seq(&self, message: &Waiting) -> Option<u64> {
-        let Waiting::Queued(delivery) = message else { return None };
-        let source = self.subscriptions.sources.iter().find(|source| source.consumer == delivery.consumer)?;
-        source.shared().is_none().then_some(delivery.seq)
-    }
-
-    /// The message's packet id; `None` while that is in use or the window is full.
-    fn free_id(&mut self, message: &Waiting) -> Option<u16> {
-        if self.deliveries.flights.len() >= self.client.window.into() {
-            return None;
-        }
-        match (message, self.own_seq(message)) {
-            (Waiting::Retained(_, id @ 1..), _) => Some(*id),
-            (_, Some(seq)) => Some(id_of(seq)).filter(|id| !self.deliveries.flights.contains_key(id)),
-            _ => Some(self.next_id()),
-        }
-    }
-
     /// The next of the connection's own packet ids that no flight has.
-    pub(super) fn next_id(&mut self) -> u16 {
-        let Deliveries { flights, last_id, .. } = &mut self.deliveries;
+    fn next_id(&mut self) -> u16 {
+        let Deliveries { flights, last_id, backlog, .. } = &mut self.deliveries;
+        let first = if backlog.is_some() { SESSION_IDS } else { 0 };
         let next = || {
             *last_id += 1;
-            let first = if self.client.is_persistent { QUEUE_IDS } else { 0 };
-            first + 1 + ((*last_id - 1) % u64::from(u16::MAX - first)) as u16
+            (first + 1 + (*last_id - 1) % (u64::from(u16::MAX) - first)) as u16
         };
         std::iter::repeat_with(next).find(|id| !flights.contains_key(id)).expect("the ids do not end")
     }
 
     /// Writes the packet if there is one, and settles a message that needs no acknowledgement.
-    fn transmit(&mut self, message: Waiting, publish: Option<&mut Publish>) {
-        let seq = self.own_seq(&message).unwrap_or(0);
-        let (mut outcome, mut flight) = (Outcome::Ack, None);
-        if let Some(publish) = publish {
-            if !self.write(publish) {
-                outcome = Outcome::Discard;
-                // An earlier connection may have allowed a larger packet.
-                if seq > 0 && publish.dup && publish.qos == Qos::ExactlyOnce {
-                    flight = Some((publish.id, Awaits::Queue));
-                    self.deliveries.receipts.received.push(seq);
-                }
-            } else if publish.qos > Qos::AtMostOnce {
-                flight =
-                    Some((publish.id, if publish.qos == Qos::AtLeastOnce { Awaits::PubAck } else { Awaits::PubRec }));
-            }
-            self.deliveries.counts[usize::from(flight.is_some())] += u64::from(!matches!(message, Waiting::Queued(_)));
+    fn transmit(&mut self, message: Waiting, mut publish: Option<&mut Publish>) {
+        let exact_id = publish.as_ref().filter(|publish| publish.qos == Qos::ExactlyOnce).map(|it| (it.id, it.dup));
+        if let (Waiting::Stored(_, Handout { is_id_doubtful: true, .. }), Some((id, _))) = (&message, exact_id) {
+            self.send(&Packet::PubRel(id, Code::SUCCESS));
         }
-        let is_pending = matches!(message, Waiting::Retained(_, 1..));
-        let tag = match message {
-            Waiting::Retained(_, id @ 1..) if flight.is_none() => return self.give_up(id),
+        let is_written = publish.as_mut().map(|publish| self.write(publish));
+        let flight =
+            publish.filter(|it| it.qos > Qos::AtMostOnce && is_written == Some(true)).map(|it| (it.id, it.qos));
+        let is_counted = is_written == Some(true) && !matches!(message, Waiting::Queued(_));
+        self.deliveries.counts[usize::from(flight.is_some())] += u64::from(is_counted);
+        let origin = match message {
+            Waiting::Stored(_, Handout { number, .. }) => {
+                self.deliveries.backlog.iter_mut().for_each(|backlog| backlog.passed_on = number);
+                Origin::Store(number)
+            }
             Waiting::Queued(delivery) => {
-                self.session.deliver(self.channel, Parcel::Delivery(*delivery), |_, _, tag, _| tag)
+                let tag = self.session.deliver(self.channel, Parcel::Delivery(*delivery), |_, _, tag, _| tag);
+                tag.map_or(Origin::Nobody, Origin::Queue)
             }
-            _ => None,
+            Waiting::Live(_) | Waiting::Retained(..) => Origin::Nobody,
         };
-        match flight {
-            Some((id, awaits)) => {
-                _ = self.deliveries.flights.insert(id, Flight { awaits, tag: tag.unwrap_or(0), seq, is_pending })
+        match (flight, exact_id, origin) {
+            (Some((id, qos)), ..) => {
+                let awaits = if qos == Qos::AtLeastOnce { Awaits::PubAck } else { Awaits::PubRec };
+                self.deliveries.flights.insert(id, Flight { awaits, origin });
             }
-            None => tag.into_iter().for_each(|tag| self.settle(tag, outcome)),
+            // An earlier connection may have allowed a larger packet.
+            (None, Some((_, true)), Origin::Store(number)) => self.receive(number),
+            _ => self.settle(origin, is_written == Some(false)),
         }
     }
 
@@ -340,21 +356,25 @@ impl Connection {
         true
     }
 
-    fn settle(&mut self, tag: u64, outcome: Outcome) {
-        // The tag is unknown if its shared subscription has ended, whose queue has then taken the message back.
-        let _unknown = self.session.settle(self.channel, Tags::One(tag), outcome, None);
+    fn settle(&mut self, origin: Origin, is_rejected: bool) {
+        match (origin, &mut self.deliveries.backlog) {
+            (Origin::Store(number), Some(backlog)) if is_rejected => backlog.settle.rejected.push(number),
+            (Origin::Store(number), Some(backlog)) => backlog.settle.done.push(number),
+            (Origin::Queue(tag), _) => {
+                let outcome = if is_rejected { Outcome::Discard } else { Outcome::Ack };
+                // The tag is unknown if its shared subscription has ended, whose queue has then taken the message back.
+                let _unknown = self.session.settle(self.channel, Tags::One(tag), outcome, None);
+            }
+            _ => {}
+        }
     }
 
-    /// Ends a flight. An error code discards the message.
+    /// Ends a flight. An error code rejects the message.
     fn complete(&mut self, id: u16, code: Code) {
         self.deliveries.is_stalled = false;
-        match self.deliveries.flights.remove(&id) {
-            Some(Flight { tag: 0, seq, is_pending, .. }) => {
-                self.deliveries.counts[2] += u64::from(seq == 0);
-                self.retained.changes.extend(is_pending.then(|| done(id, "")));
-            }
-            Some(Flight { tag, .. }) => self.settle(tag, if code.is_error() { Outcome::Discard } else { Outcome::Ack }),
-            None => {}
+        if let Some(Flight { origin, .. }) = self.deliveries.flights.remove(&id) {
+            self.deliveries.counts[2] += u64::from(!matches!(origin, Origin::Queue(_)));
+            self.settle(origin, code.is_error());
         }
     }
 
@@ -370,21 +390,19 @@ impl Connection {
     pub(super) fn on_pubrec(&mut self, id: u16, code: Code) -> Result<(), Fault> {
         let Some(flight) = self.deliveries.flights.get_mut(&id) else {
             // The message with this id may be about to be sent again, and PUBREL would make it a new one.
-            if !code.is_error() && self.subscriptions.own_queue().is_none() {
+            if !code.is_error() && !self.client.is_persistent {
                 self.send(&Packet::PubRel(id, Code::SUCCESS));
             }
             return Ok(());
         };
-        match flight.awaits {
-            Awaits::PubAck => return Err(protocol_error(format!("PUBREC for the packet id {id}, which has QoS 1"))),
-            Awaits::Queue => {}
-            Awaits::PubRec if code.is_error() => self.complete(id, code),
-            Awaits::PubRec if flight.seq > 0 => {
-                flight.awaits = Awaits::Queue;
-                self.deliveries.receipts.received.push(flight.seq);
+        match (flight.awaits, flight.origin) {
+            (Awaits::PubAck, _) => {
+                return Err(protocol_error(format!("PUBREC for the packet id {id}, which has QoS 1")));
             }
-            Awaits::PubRec if flight.is_pending => self.record_receipt(id),
-            Awaits::PubRec | Awaits::PubComp => {
+            (Awaits::Store, _) => {}
+            (Awaits::PubRec, _) if code.is_error() => self.complete(id, code),
+            (Awaits::PubRec, Origin::Store(number)) => self.receive(number),
+            (Awaits::PubRec | Awaits::PubComp, _) => {
                 flight.awaits = Awaits::PubComp;
                 self.send(&Packet::PubRel(id, Code::SUCCESS));
             }
@@ -392,87 +410,50 @@ impl Connection {
         Ok(())
     }
 
-    pub(super) fn on_pubcomp(&mut self, id: u16) -> Result<(), Fault> {
-        let Some(flight) = self.deliveries.flights.get_mut(&id) else { return Ok(()) };
-        match flight.awaits {
-            Awaits::PubAck | Awaits::PubRec => {
-                return Err(protocol_error(format!("PUBCOMP for the packet id {id} before PUBREL")));
-            }
-            Awaits::Queue => {}
-            // The id stays in use until the receipt is gone, or a later PUBREL could release another message.
-            Awaits::PubComp if flight.seq > 0 => {
-                flight.awaits = Awaits::Queue;
-                self.deliveries.receipts.completed.push(flight.seq);
-            }
-            Awaits::PubComp => self.complete(id, Code::SUCCESS),
+    /// One that comes too early answers the PUBREL for a [doubtful](Handout::is_id_doubtful) packet id.
+    pub(super) fn on_pubcomp(&mut self, id: u16) {
+        if self.deliveries.flights.get(&id).is_some_and(|flight| flight.awaits == Awaits::PubComp) {
+            self.complete(id, Code::SUCCESS);
         }
+    }
+
+    /// Has PUBREL sent for a delivery of the store, once no later connection would repeat its message.
+    fn receive(&mut self, number: u64) {
+        self.deliveries.flights.insert(id_of(number), Flight { awaits: Awaits::Store, origin: Origin::Store(number) });
+        self.deliveries.backlog.iter_mut().for_each(|backlog| backlog.settle.received.push(number));
+    }
+
+    fn release(&mut self, number: u64) {
+        self.deliveries
+            .flights
+            .insert(id_of(number), Flight { awaits: Awaits::PubComp, origin: Origin::Store(number) });
+        self.send(&Packet::PubRel(id_of(number), Code::SUCCESS));
+    }
+
+    /// Takes the store's answer to a settlement.
+    pub(super) fn on_settled(&mut self, answer: &Answer) -> Result<(), Fault> {
+        if *answer != Status::Done.into() {
+            return Err(taken_over());
+        }
+        let received = self.deliveries.backlog.as_mut().and_then(|backlog| backlog.asked.take());
+        received.into_iter().flatten().for_each(|number| self.release(number));
         Ok(())
     }
 
-    /// Tells the session's own queue of the PUBRECs and PUBCOMPs that have come.
-    pub(super) fn flush_receipts(&mut self) {
-        let receipts = std::mem::take(&mut self.deliveries.receipts);
-        if receipts != Receipts::default()
-            && let Some(group) = self.subscriptions.own_queue()
-        {
-            let request = Question::Receipts(receipts.clone());
-            call::send(
-                &mut self.session,
-                self.channel,
-                Order { group, request, message: None },
-                Expect::Reply(RECEIPTS),
-            );
-            self.deliveries.asked_receipts = Some(Box::new(receipts));
+    /// Must be called when the session ends. The queues take their messages back when they are told of that, and the store
+    /// those that it has sent ahead.
+    pub(super) fn end_deliveries(&mut self) {
+        let (Deliveries { waiting, backlog, .. }, retained) =
+            (std::mem::take(&mut self.deliveries), std::mem::take(&mut self.retained));
+        self.session.count_untaken(0, waiting.iter().chain(&retained.page).map(Waiting::bytes).sum());
+        if let Some(Backlog { passed_on, settle, .. }) = backlog.map(|backlog| *backlog) {
+            let settle = Settle { credit: 0, missing_after: None, unsent_after: Some(passed_on), ..settle };
+            self.call(self.store, Question::Settle(settle), None, Expect::Nothing);
         }
-    }
-
-    /// Takes the own queue's answer to receipts. The first one follows CONNACK, and has those of earlier connections.
-    pub(super) fn on_receipts(&mut self, answer: Answer) -> Result<(), Fault> {
-        let Answer::Unreleased(Unreleased { received, dropped }) = answer else { return Ok(()) };
-        let asked = self.deliveries.asked_receipts.take();
-        let asked = asked.map_or_else(|| Receipts { received: received.clone(), completed: Vec::new() }, |it| *it);
-        for seq in asked.received {
-            if received.binary_search(&seq).is_err() {
-                // The queue has taken the message back before.
-                return Err(taken_over());
-            }
-            self.release(seq);
-        }
-        for seq in asked.completed {
-            if self.deliveries.flights.get(&id_of(seq)).is_some_and(|flight| flight.seq == seq) {
-                self.complete(id_of(seq), Code::SUCCESS);
-            }
-        }
-        // A client that has never asked for QoS 2 may not know PUBREL.
-        if dropped.is_empty() || !(self.client.has_lowered_qos || self.subscriptions.qos_max() == Qos::ExactlyOnce) {
-            self.deliveries.receipts.completed.extend(dropped);
-            return Ok(());
-        }
-        for seq in dropped {
-            if !self.deliveries.flights.contains_key(&id_of(seq)) {
-                self.release(seq);
-            }
-        }
-        Ok(())
-    }
-
-    /// Sends PUBREL for a message that has left the session's own queue.
-    fn release(&mut self, seq: u64) {
-        let flight = Flight { awaits: Awaits::PubComp, tag: 0, seq, is_pending: false };
-        let before = self.deliveries.flights.insert(id_of(seq), flight);
-        // The queue has removed the message already, and only the session's ledger still has it.
-        before.into_iter().for_each(|flight| self.settle(flight.tag, Outcome::Ack));
-        self.send(&Packet::PubRel(id_of(seq), Code::SUCCESS));
-    }
-
-    /// The queues take their messages back when they are told that the session has ended.
-    pub(super) fn drop_deliveries(&mut self) {
-        let Deliveries { waiting, .. } = std::mem::take(&mut self.deliveries);
-        self.session.count_untaken(0, waiting.iter().map(|message| WAITING_BYTES + message.payload().len()).sum());
     }
 }
 
-/// The packet id of the message with this number in the session's own queue.
-fn id_of(seq: u64) -> u16 {
-    (seq.saturating_sub(1) % u64::from(QUEUE_IDS)) as u16 + 1
+/// The packet id of the store's delivery with this number.
+fn id_of(number: u64) -> u16 {
+    (number.saturating_sub(1) % SESSION_IDS) as u16 + 1
 }

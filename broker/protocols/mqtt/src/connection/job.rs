@@ -6,11 +6,10 @@
 use warren_session::session::publish::Message;
 use warren_session::session::{Expect, Reason, Refusal, Request};
 
-use super::call::{self, Order};
 use super::connect::Connecting;
 use super::subscribe::Filters;
 use super::{Connection, JOB, fault, taken_over};
-use crate::codec::{Code, Fault};
+use crate::codec::{Code, Fault, Publish};
 use crate::wire::{Status, answer::Kind as Answer, request::Kind as Question};
 
 /// The most requests for one step. More are only needed if something keeps undoing them.
@@ -34,18 +33,18 @@ pub(super) enum Task {
     Connect(Box<Connecting>),
     Subscribe(Filters),
     Unsubscribe(Filters),
-    /// For a [held](super::held) publish, the user's backend is asked for a permission or a queue for room.
-    Publish,
+    /// It waits for the user's backend, for a queue's word that it has room, or for earlier publishes.
+    Publish(Box<Publish>),
 }
 
 /// How far the current step has come. A step is a CONNECT, or one filter.
 #[derive(Default)]
 pub(super) struct Progress {
     pub(super) began_ms: u64,
-    requests: u8,
+    pub(super) requests: u8,
     /// How far a list of checks has come: the number of a session's subscriptions, or the group id of a message's queue.
     pub(super) checked: u64,
-    /// Whether the store has heard of the filter.
+    /// Whether the store has answered what the step has to tell it.
     pub(super) has_told_store: bool,
     /// Whether this connection has asked for the filter's binding.
     pub(super) has_bound: bool,
@@ -104,6 +103,10 @@ impl Job {
     pub(super) fn is_subscribe(&self) -> bool {
         matches!(self.task, Task::Subscribe(_))
     }
+
+    pub(super) fn is_publish(&self) -> bool {
+        matches!(self.task, Task::Publish(_))
+    }
 }
 
 impl Connection {
@@ -123,7 +126,7 @@ impl Connection {
             Task::Connect(connecting) => self.connect(connecting, &mut job.progress),
             Task::Subscribe(filters) => self.subscribe(filters, &mut job.progress),
             Task::Unsubscribe(filters) => self.unsubscribe(filters, &mut job.progress),
-            Task::Publish => self.continue_held(&mut job.progress),
+            Task::Publish(publish) => self.publish(publish, &mut job.progress),
         };
         match result {
             Ok(()) => self.session.pause_input(false),
@@ -139,8 +142,6 @@ impl Connection {
     pub(super) fn on_answered(&mut self, result: Result<(), Refusal>) -> Result<(), Fault> {
         let Some(job) = &mut self.job else { return Ok(()) };
         match (result, job.awaits) {
-            // A later owner has a consumer.
-            (Err(refusal), Awaits::Consumer) if refusal.reason == Reason::Forbidden => return Err(taken_over()),
             // This node had not heard of the queue's deletion. The client's next connection does without it.
             (Err(refusal), Awaits::Consumer) if refusal.reason == Reason::NotFound => {
                 return Err(Fault::new(Code::UNAVAILABLE, refusal.text));
@@ -167,10 +168,13 @@ impl Connection {
         if let Awaits::Time(due_ms) = self.job.as_ref()?.awaits { Some(due_ms) } else { None }
     }
 
+    /// Continues the job if it is a publish that [pauses](Connection::pause).
+    pub(super) fn wake_publish(&mut self) -> Result<(), Fault> {
+        let pauses = self.job.as_ref().is_some_and(|job| job.is_publish() && matches!(job.awaits, Awaits::Time(_)));
+        if pauses { self.continue_job() } else { Ok(()) }
+    }
+
     pub(super) fn continue_due_job(&mut self) -> Result<(), Fault> {
-        if self.can_route_held() && self.session.may_work() {
-            return self.start_job(Task::Publish, 0);
-        }
         let is_due = self.job_due_ms().is_some_and(|due_ms| due_ms <= self.session.now_ms());
         if is_due && self.session.may_work() { self.continue_job() } else { Ok(()) }
     }
@@ -198,18 +202,8 @@ impl Connection {
             return if answer == Status::Ousted.into() { Err(taken_over().into()) } else { Ok(answer) };
         }
         progress.asked = Some((question.clone(), None));
-        call::send(&mut self.session, self.channel, Order { group, request: question, message }, Expect::Reply(JOB));
+        self.call(group, question, message, Expect::Reply(JOB));
         Err(Stop::Wait(Awaits::Answer))
-    }
-
-    /// Sends the store a request whose outcome nobody waits for.
-    pub(super) fn notify_store(&mut self, request: Question) {
-        call::send(
-            &mut self.session,
-            self.channel,
-            Order { group: self.store, request, message: None },
-            Expect::Nothing,
-        );
     }
 
     /// Has the job run again after half of the time that its step has taken, unless that is too long.

@@ -1,25 +1,30 @@
 //! The client's publishes, and their acknowledgements, which leave in the order of the packets.
 //!
-//! A persistent session's publish with QoS 2 goes to the store together with its packet id, in one command, and the store
-//! sends it on. So a repeat through any node is recognized. A clean session ends with its connection, which can therefore
-//! keep the packet ids itself.
+//! Two kinds of publishes are *forwarded*: they go to the store, which sends them on.
+//! - One with the retain flag, so that it is stored and routed in one order.
+//! - A persistent session's with QoS 2, together with its packet id, so that a repeat through any node is recognized. A clean
+//!   session ends with its connection, which can therefore keep the packet ids itself.
+//!
+//! Neither way may overtake the other. So a forwarded publish waits until the queues have the direct ones before it, and while
+//! forwarded ones are on their way, all others follow them.
 
 use std::collections::{BTreeSet, VecDeque};
 
+use bytes::Bytes;
 use warren_model::mqtt::message::Incoming;
 use warren_session::session::publish::Message;
 use warren_session::session::{Confirm, Expect, NackCause, Reason, Refusal};
 
-use super::call::{self, Order};
-use super::held::Stage;
 use super::job::{Progress, Stop, Task};
 use super::{Connection, protocol_error};
 use crate::codec::{Code, Fault, Packet, Publish, Qos, Version, kind};
 use crate::names::RECEIVE_MAX;
-use crate::wire::{Status, request::Kind as Question};
+use crate::wire::{Connected, Forward, Forwarded, Status, request::Kind as Question};
 
-const RETAINED_FULL: &str =
-    "the retained messages have reached mqtt.retained_max, mqtt.retained_bytes_max or limits.client_memory_max";
+/// After so many publishes that have only followed others through the store, the next one waits up to this long for all to
+/// arrive, so that a steady publisher gets back to the direct way.
+const FOLLOWERS_MAX: u16 = 256;
+const DRAIN_MS: u64 = 100;
 
 #[derive(Default)]
 pub(super) struct Publishes {
@@ -28,9 +33,18 @@ pub(super) struct Publishes {
     /// How many of them are PUBACKs.
     pubacks: usize,
     /// The channel's last sequence number.
-    pub(super) last_tag: u64,
+    last_tag: u64,
     /// The packet ids of the publishes with QoS 2 that wait for PUBREL.
-    pub(super) unreleased: BTreeSet<u16>,
+    unreleased: BTreeSet<u16>,
+    /// The number of the last forwarded publish, and what the store has last said of those.
+    last_forward: u64,
+    forwarded: Forwarded,
+    /// How many publishes in a row were only forwarded to keep their order.
+    followers: u16,
+    /// Whether a direct publish may be on its way.
+    has_direct: bool,
+    /// The client has sent DISCONNECT, so its last publish waits for no other.
+    is_hurried: bool,
     /// The client's topics by their aliases, from 1 on; empty: not set.
     aliases: Vec<String>,
 }
@@ -47,6 +61,24 @@ struct Ack {
 }
 
 impl Publishes {
+    pub(super) fn resume(&mut self, connected: &Connected) {
+        self.unreleased = connected.unreleased.iter().map(|id| *id as u16).collect();
+        self.take_forwarded(connected.forwarded.unwrap_or_default());
+    }
+
+    /// Notices from two leaders may come in any order.
+    fn take_forwarded(&mut self, new: Forwarded) {
+        if new.number > self.forwarded.number || (new.number == self.forwarded.number && new.left < self.forwarded.left)
+        {
+            (self.forwarded, self.last_forward) = (new, self.last_forward.max(new.number));
+        }
+    }
+
+    /// How many forwarded publishes may not have reached all their queues.
+    fn on_their_way(&self) -> u64 {
+        self.last_forward - self.forwarded.number + u64::from(self.forwarded.left)
+    }
+
     pub(super) fn unconfirmed(&self) -> usize {
         self.acks.len()
     }
@@ -91,22 +123,30 @@ impl Connection {
             }
             _ => {}
         }
-        let stage =
-            if publish.retain && !self.is_forwarded(&publish) { Stage::New } else { Stage::Ready(Code::SUCCESS) };
-        if stage == Stage::New || !self.held.is_empty() {
-            self.held.push(publish, stage, self.publishes.last_tag);
-            return self.start_job(Task::Publish, 0);
-        }
-        let mut progress = Progress::default();
-        match self.publish(&publish, stage, &mut progress) {
+        let mut progress = Progress::new(self.session.now_ms());
+        match self.publish(&publish, &mut progress) {
             Ok(()) => {}
             Err(Stop::Fault(fault)) => return Err(fault),
             Err(Stop::Wait(awaits)) => {
-                self.held.push(publish, stage, self.publishes.last_tag);
-                self.put_job(Task::Publish, 0, awaits).progress = progress;
+                // A slice would keep the whole read buffer in memory.
+                for slice in [&mut publish.payload, &mut publish.properties.forwarded] {
+                    *slice = Bytes::copy_from_slice(slice);
+                }
+                let bytes = publish.encoded_len(Version::V5);
+                self.put_job(Task::Publish(Box::new(publish)), bytes, awaits).progress = progress;
             }
         }
         Ok(())
+    }
+
+    pub(super) fn on_forwarded(&mut self, forwarded: Forwarded) -> Result<(), Fault> {
+        self.publishes.take_forwarded(forwarded);
+        self.wake_publish()
+    }
+
+    pub(super) fn hurry_publish(&mut self) -> Result<(), Fault> {
+        self.publishes.is_hurried = true;
+        self.wake_publish()
     }
 
     fn resolve_alias(&mut self, publish: &mut Publish) -> Result<(), Fault> {
@@ -150,9 +190,26 @@ impl Connection {
         publish.properties.message_expiry_s.map_or(0, |_| (self.session.limits().wall_ms)())
     }
 
-    /// Whether the store routes the message, and retains it in the same step.
-    fn is_forwarded(&self, publish: &Publish) -> bool {
-        publish.qos == Qos::ExactlyOnce && self.client.is_persistent
+    /// Whether the publish goes through the store. Waits until it can without overtaking another one.
+    fn is_forwarded(&mut self, publish: &Publish, progress: &Progress) -> Result<bool, Stop> {
+        let needs_store = publish.retain || (publish.qos == Qos::ExactlyOnce && self.client.is_persistent);
+        let (on_their_way, Publishes { followers, has_direct, is_hurried, .. }) =
+            (self.publishes.on_their_way(), &mut self.publishes);
+        if !needs_store && on_their_way == 0 {
+            (*followers, *has_direct) = (0, true);
+            return Ok(false);
+        }
+        // The store gets both kinds in one order, and a shared subscription has none.
+        let sources = &self.subscriptions.sources;
+        let is_excepted = |group| group == self.store || sources.iter().any(|source| source.hold.group == group);
+        *has_direct = *has_direct && !self.session.is_applied_except(is_excepted);
+        let drains =
+            !needs_store && *followers >= FOLLOWERS_MAX && self.session.now_ms() < progress.began_ms + DRAIN_MS;
+        if (*has_direct || drains || on_their_way >= RECEIVE_MAX.into()) && !*is_hurried {
+            return Err(self.pause(progress));
+        }
+        *followers = if needs_store || *followers >= FOLLOWERS_MAX { 0 } else { *followers + 1 };
+        Ok(true)
     }
 
     /// The code for a publish that the session has refused, if the connection goes on.
@@ -161,41 +218,27 @@ impl Connection {
         if goes_on { Ok(Code::NOT_AUTHORIZED) } else { Err(refusal.into()) }
     }
 
-    /// Sends a message to the store, unless the user's backend has to be asked first.
-    pub(super) fn retain(&mut self, publish: &Publish) -> Result<Stage, Stop> {
-        let message = self.to_message(publish, self.received_ms(publish))?;
-        if let Err(refusal) = self.session.publish_to(self.channel, &message, self.store) {
-            return self.refusal_code(refusal).map(Stage::Ready);
-        }
-        self.publishes.last_tag += u64::from(!message.is_settled);
-        Ok(if message.is_settled { Stage::Ready(Code::SUCCESS) } else { Stage::AwaitsStore })
-    }
-
-    /// Sends a publish on, unless the user's backend or a queue has to be asked first.
-    pub(super) fn publish(&mut self, publish: &Publish, stage: Stage, progress: &mut Progress) -> Result<(), Stop> {
+    /// Sends a publish on, unless it has to wait.
+    pub(super) fn publish(&mut self, publish: &Publish, progress: &mut Progress) -> Result<(), Stop> {
         let kind = if publish.qos == Qos::AtLeastOnce { kind::PUBACK } else { kind::PUBREC };
-        if stage == Stage::Refused {
-            return Ok(self.refuse_publish(kind, publish.id, RETAINED_FULL)?);
-        }
-        let mut message = self.to_message(publish, self.received_ms(publish))?;
-        message.is_settled |= stage == Stage::Abandoned;
-        let is_routed = if self.is_forwarded(publish) {
+        let message = self.to_message(publish, self.received_ms(publish))?;
+        let is_routed = if self.is_forwarded(publish, progress)? {
             let limited = self.session.limited_queues(&message);
-            if !self.have_room(limited.as_deref().unwrap_or_default(), publish, progress)? {
-                return Ok(self.refuse_publish(kind, publish.id, "a queue has no room")?);
+            let groups = limited.iter().flatten().flatten().filter(|_| !message.is_settled);
+            if !self.have_room(groups.copied(), publish, progress)? {
+                return Ok(self.refuse_publish(kind, publish.id)?);
             }
-            limited.map(|_| {
-                let order =
-                    Order { group: self.store, request: Question::Forward(publish.id.into()), message: Some(&message) };
-                call::send(&mut self.session, self.channel, order, Expect::Confirm);
-                true
+            limited.map(|limited| {
+                self.forward(publish, &message);
+                limited.is_some()
             })
         } else {
             self.session.publish(self.channel, &message, None)
         };
         let code = match is_routed {
-            Ok(true) => Code::SUCCESS,
-            Ok(false) => Code::NO_SUBSCRIBERS,
+            // Subscribers that do not exist are no news with QoS 2, and some clients take any code for an error.
+            Ok(false) if kind == kind::PUBACK => Code::NO_SUBSCRIBERS,
+            Ok(_) => Code::SUCCESS,
             Err(refusal) => self.refusal_code(refusal)?,
         };
         if message.is_settled {
@@ -205,19 +248,29 @@ impl Connection {
             return Ok(self.acknowledge(kind, publish.id, code)?);
         }
         self.publishes.unreleased.extend((kind == kind::PUBREC).then_some(publish.id));
-        let code = match stage {
-            Stage::Ready(of_store) if of_store.is_error() => of_store,
-            // Subscribers that do not exist are no news with QoS 2, and some clients take any code for an error.
-            _ if kind == kind::PUBREC => Code::SUCCESS,
-            _ => code,
-        };
         self.publishes.push(kind, publish.id, code, true);
         Ok(())
     }
 
+    fn forward(&mut self, publish: &Publish, message: &Message<'_>) {
+        let keeps_id = publish.qos == Qos::ExactlyOnce && self.client.is_persistent;
+        self.publishes.last_forward += 1;
+        let request = Question::Forward(Forward {
+            number: self.publishes.last_forward,
+            packet_id: if keeps_id { publish.id.into() } else { 0 },
+            is_repeated: keeps_id || (self.client.version < Version::V5 && !message.is_settled),
+        });
+        self.session.forward(self.channel, self.store, &request.to_bytes(), message);
+    }
+
     /// Asks these queues one after the other. They cannot refuse the message once the store has confirmed it.
-    fn have_room(&mut self, groups: &[u64], publish: &Publish, progress: &mut Progress) -> Result<bool, Stop> {
-        while let Some(&group) = groups.iter().find(|group| **group > progress.checked) {
+    fn have_room(
+        &mut self,
+        mut groups: impl Iterator<Item = u64>,
+        publish: &Publish,
+        progress: &mut Progress,
+    ) -> Result<bool, Stop> {
+        while let Some(group) = groups.find(|group| *group > progress.checked) {
             if self.ask((group, Question::Room(publish.payload.len() as u32)), None, progress)? == Status::Full.into() {
                 return Ok(false);
             }
@@ -227,9 +280,12 @@ impl Connection {
     }
 
     /// An older client cannot be told, and no later publish may pass the one that it will repeat.
-    fn refuse_publish(&mut self, kind: u8, id: u16, reason: &str) -> Result<(), Fault> {
+    fn refuse_publish(&mut self, kind: u8, id: u16) -> Result<(), Fault> {
         if self.client.version < Version::V5 {
-            return Err(Fault::new(Code::QUOTA_EXCEEDED, format!("the packet with the id {id} is refused: {reason}")));
+            return Err(Fault::new(
+                Code::QUOTA_EXCEEDED,
+                format!("the packet with the id {id} is refused: a queue has no room"),
+            ));
         }
         self.acknowledge(kind, id, Code::QUOTA_EXCEEDED)
     }
@@ -239,8 +295,7 @@ impl Connection {
         if !self.publishes.unreleased.remove(&id) || !self.client.is_persistent {
             return self.acknowledge(kind::PUBCOMP, id, Code::SUCCESS);
         }
-        let order = Order { group: self.store, request: Question::Release(id.into()), message: None };
-        call::send(&mut self.session, self.channel, order, Expect::Confirm);
+        self.call(self.store, Question::Release(id.into()), None, Expect::Confirm);
         self.publishes.push(kind::PUBCOMP, id, Code::SUCCESS, true);
         Ok(())
     }
@@ -264,7 +319,6 @@ impl Connection {
                 Confirm::Nack { tag, cause: NackCause::Full(_) } => (tag, tag, Code::QUOTA_EXCEEDED),
                 Confirm::Nack { tag, cause: NackCause::Unavailable(_) } => (tag, tag, Code::IMPLEMENTATION_ERROR),
             };
-            self.held.confirm(first, last, code);
             self.publishes.confirm(first, last, code);
         }
         self.send_acks()
@@ -278,7 +332,10 @@ impl Connection {
                 if self.client.version < Version::V5 || (kind != kind::PUBACK && self.client.is_persistent) {
                     return Err(Fault::new(
                         code,
-                        format!("a queue or the store has not taken the packet with the id {id}"),
+                        format!(
+                            "the packet with the id {id} was not taken: a queue or a session is full or unavailable, or retained \
+                             messages have reached a limit, such as mqtt.retained_max or mqtt.user_bytes_max"
+                        ),
                     ));
                 }
                 if kind == kind::PUBREC {

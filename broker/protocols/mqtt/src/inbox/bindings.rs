@@ -9,14 +9,14 @@ use std::sync::Arc;
 
 use tokio::sync::oneshot::{Receiver, error::TryRecvError};
 use warren_directory::metadata::MetadataClient;
-use warren_machines::base::Effect;
 use warren_machines::metadata::{Bind, Change, Destination, Outcome, Queue};
 use warren_model::name::{ExchangeName, RoutingKey};
 use warren_model::types::Table;
 use warren_proto::record::SessionId;
 
-use crate::names::GENERATION;
-use crate::wire::{Status, answer};
+use super::Ready;
+use crate::names::{GENERATION, POLL_MS};
+use crate::wire::Status;
 
 /// The most exact bindings, and the most that are made in a burst.
 const EXACT_MAX: u64 = 256;
@@ -28,8 +28,6 @@ const AWAITED_MAX: usize = 32;
 const BINDINGS_MAX: usize = 320;
 /// How long a wide binding stays without a subscription.
 const WIDE_KEPT_MS: u64 = 60_000;
-/// How often the outcome of a change is polled.
-pub(super) const POLL_MS: u64 = 2;
 /// How often the bindings are compared with the metadata, where an exchange may have been deleted and declared again.
 const CHECK_MS: u64 = 5_000;
 
@@ -102,6 +100,10 @@ impl Bindings {
         self.touch(key).waiting.insert(session, seq);
     }
 
+    pub(super) fn is_awaited_by(&self, session: SessionId) -> bool {
+        self.all.values().any(|binding| binding.waiting.contains_key(&session))
+    }
+
     fn touch(&mut self, key: &Key) -> &mut Binding {
         self.next_check_ms = Some(0);
         let binding = self.all.get_mut(key).expect("a binding stays while it has users");
@@ -114,7 +116,7 @@ impl Bindings {
     }
 
     /// Submits what the metadata lack or have too much of, one change at a time for each binding. Returns the answers.
-    pub(super) fn update(&mut self, now_ms: u64) -> Vec<Effect> {
+    pub(super) fn update(&mut self, now_ms: u64) -> Vec<Ready> {
         let mut answers = Vec::new();
         if self.next_check_ms.is_none_or(|check_ms| check_ms > now_ms) {
             return answers;
@@ -151,7 +153,7 @@ impl Bindings {
             (binding.change, binding.check_ms) = (None, now_ms + CHECK_MS);
             let status = if is_settled { Status::Done } else { Status::NotFound };
             let waiting = std::mem::take(&mut binding.waiting).into_iter();
-            answers.extend(waiting.map(|(session, seq)| answer(session, seq, status.into())));
+            answers.extend(waiting.map(|(session, seq)| (session, seq, status)));
             is_wanted
         });
         self.next_check_ms = self.all.values().map(|binding| binding.check_ms).min();

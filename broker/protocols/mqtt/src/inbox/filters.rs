@@ -9,13 +9,13 @@ use std::mem::take;
 use tokio::sync::oneshot::{Receiver, error::TryRecvError};
 use warren_cluster::GroupId;
 use warren_directory::metadata::MetadataClient;
-use warren_machines::base::Effect;
 use warren_machines::metadata::{Change, ChangeFilters, Outcome};
 use warren_model::name::RoutingKey;
 use warren_proto::record::SessionId;
 
-use super::bindings::POLL_MS;
-use crate::wire::{Status, answer};
+use super::Ready;
+use crate::names::POLL_MS;
+use crate::wire::Status;
 
 pub(super) struct Filters {
     metadata: MetadataClient,
@@ -76,6 +76,10 @@ impl Filters {
         batch.waiting.insert(session, seq);
     }
 
+    pub(super) fn is_awaited_by(&self, session: SessionId) -> bool {
+        self.current.waiting.contains_key(&session) || self.next.waiting.contains_key(&session)
+    }
+
     pub(super) fn session_ended(&mut self, session: SessionId) {
         self.current.waiting.remove(&session);
         self.next.waiting.remove(&session);
@@ -86,7 +90,7 @@ impl Filters {
     }
 
     /// Submits the next change if the last one is in force. Returns the answers.
-    pub(super) fn update(&mut self, now_ms: u64) -> Vec<Effect> {
+    pub(super) fn update(&mut self, now_ms: u64) -> Vec<Ready> {
         let mut answers = Vec::new();
         self.polled_ms = now_ms;
         let has_change = match self.outcome.as_mut().map(Receiver::try_recv) {
@@ -99,10 +103,10 @@ impl Filters {
     }
 
     /// Answers the batches that are in force, and makes the next change. Returns whether there is one.
-    fn advance(&mut self, answers: &mut Vec<Effect>) -> bool {
+    fn advance(&mut self, answers: &mut Vec<Ready>) -> bool {
         while !self.current.has_keys() {
             let waiting = take(&mut self.current.waiting).into_iter();
-            answers.extend(waiting.map(|(session, seq)| answer(session, seq, Status::Done.into())));
+            answers.extend(waiting.map(|(session, seq)| (session, seq, Status::Done)));
             if !self.next.has_keys() && self.next.waiting.is_empty() {
                 return false;
             }

@@ -1,8 +1,11 @@
-//! The leader of a store deletes the queues that no session holds, and writes old messages again.
+//! The leader of a store tells the metadata of its filters, deletes the queues that no session holds, and writes old
+//! messages again.
 
+use crate::names::POLL_MS;
+use tokio::sync::oneshot::{Receiver, error::TryRecvError};
 use warren_cluster::group::Error;
 use warren_machines::base::MessageMachine;
-use warren_machines::metadata::Destination;
+use warren_machines::metadata::{Change, Destination, Outcome};
 use warren_proto::record::{BatchWriter, Command, SessionId};
 use warren_replicas::queue::Driver;
 use warren_replicas::queue::replica::QueueReplica;
@@ -36,22 +39,37 @@ pub(super) struct Upkeep {
     deleted_ms: u64,
     elected_ms: u64,
     rewrites: Option<Rewrites>,
+    /// The change of filters that is on its way, with its number.
+    change: Option<(u64, Receiver<Outcome>)>,
+    /// The filters are left alone until this time, or until the store is beyond this number.
+    pause: (u64, u64),
 }
 
 impl Upkeep {
-    /// When to check an announcement. A new leader waits anew, because its clock may be ahead.
-    fn check_ms(&self, due_ms: u64) -> u64 {
-        if due_ms == 0 { 0 } else { due_ms.max(self.elected_ms + Store::GRACE_MS) }
-    }
-}
-
-impl Driver for Upkeep {
-    fn elected(&mut self, _: &mut QueueReplica, now_ms: u64) {
-        self.elected_ms = now_ms;
+    /// Takes the next step that brings the metadata's filters up to date. Returns whether it has proposed anything.
+    fn route(&mut self, replica: &mut QueueReplica, now_ms: u64) -> bool {
+        let (routes, view) = (&replica.machine().expect::<StoreMachine>().store.routes, replica.metadata().view());
+        let group = replica.queue().group;
+        let request = match self.change.as_mut().map(|(number, outcome)| (*number, outcome.try_recv())) {
+            Some((_, Err(TryRecvError::Empty))) => return false,
+            Some((number, outcome)) => matches!(outcome, Ok(Outcome::Done)).then_some(Request::Routed(number)),
+            None if now_ms < self.pause.0 && routes.routed() == self.pause.1 => return false,
+            None => {
+                let is_current = view.lease().is_held() && view.reached() >= view.required();
+                let Some(repair) = is_current.then(|| routes.repair(view.catalog().filters(group))).flatten() else {
+                    let change = routes.next_change(group);
+                    self.change = change.map(|it| (it.number, replica.metadata().ask(Change::ChangeFilters(it))));
+                    return false;
+                };
+                Some(Request::Reroute(repair))
+            }
+        };
+        (self.change, self.pause) = (None, (now_ms + INTERVAL_MS, routes.routed()));
+        request.map(|request| replica.submit(request.to_system_batch())).is_some()
     }
 
     /// Reads messages that have to be written again, until one waits for the disk. Proposes their batch when it is complete.
-    fn work(&mut self, replica: &mut QueueReplica, _: u64) -> Result<bool, Error> {
+    fn rewrite(&mut self, replica: &mut QueueReplica) -> Result<bool, Error> {
         let next = |replica: &QueueReplica, from| replica.machine().expect::<StoreMachine>().next_rewrite(from);
         let Some((_, first)) = next(replica, 0).filter(|_| !replica.awaits_losses()) else {
             self.rewrites = None;
@@ -75,11 +93,30 @@ impl Driver for Upkeep {
         Ok(batch.take().map(|batch| replica.submit(batch.finish())).is_some())
     }
 
-    fn next_wake_ms(&self, machine: &dyn MessageMachine, _: u64) -> Option<u64> {
+    /// When to check an announcement. A new leader waits anew, because its clock may be ahead.
+    fn check_ms(&self, due_ms: u64) -> u64 {
+        if due_ms == 0 { 0 } else { due_ms.max(self.elected_ms + Store::GRACE_MS) }
+    }
+}
+
+impl Driver for Upkeep {
+    fn elected(&mut self, _: &mut QueueReplica, now_ms: u64) {
+        self.elected_ms = now_ms;
+    }
+
+    fn work(&mut self, replica: &mut QueueReplica, now_ms: u64) -> Result<bool, Error> {
+        Ok(self.route(replica, now_ms) | self.rewrite(replica)?)
+    }
+
+    fn next_wake_ms(&self, machine: &dyn MessageMachine, now_ms: u64) -> Option<u64> {
         let store = &machine.expect::<StoreMachine>().store;
-        let due_ms =
-            if store.pending_deletions().next().is_some() { 0 } else { self.check_ms(store.announced().next()?.1) };
-        Some(due_ms.max(self.deleted_ms + INTERVAL_MS))
+        let deletion_ms = store.pending_deletions().next().map(|_| 0);
+        let deletion_ms = deletion_ms.or_else(|| Some(self.check_ms(store.announced().next()?.1)));
+        let routing_ms = match self.change {
+            Some(_) => Some(now_ms + POLL_MS),
+            None => store.routes.has_changes().then(|| self.pause.0.max(now_ms + POLL_MS)),
+        };
+        deletion_ms.map(|due_ms| due_ms.max(self.deleted_ms + INTERVAL_MS)).into_iter().chain(routing_ms).min()
     }
 
     /// Deletes queues. A group id is never used again, so a late or repeated deletion does no harm.

@@ -1,64 +1,49 @@
 //! Puts the store on the base of all machines.
 
-use std::collections::BTreeMap;
-use std::ops::{Bound, Range};
+use std::ops::Range;
 
-use prost::Message as _;
-use warren_machines::base::backup::{BackupReader, Saved};
-use warren_machines::base::snapshot::{Error, Positions, Reader, Writer};
-use warren_machines::base::{AnyMachine, Arrival, Base, Effect, Listed, LogRef, MessageState, Rules, Stats};
-use warren_model::name::RoutingKey;
+use warren_machines::base::backup::BackupReader;
+use warren_machines::base::snapshot::{Error, Positions, Reader, Writer, ensure};
+use warren_machines::base::{AnyMachine, Arrival, Base, Config, Effect, Listed, LogRef, MessageState, Rules, Stats};
+use warren_machines::metadata::Policies;
+use warren_model::name::ClientId;
 use warren_proto::machine::Meta;
-use warren_proto::queue::Restore;
+use warren_proto::queue::{Restore, Resync};
 use warren_proto::record::{Exit, NumberRange, SessionId};
 
-use super::messages::Messages;
-use super::{Performed, Retain, Store, StoreQuery};
-use crate::wire::{SavedSession, Status, answer, request::Kind as Request};
+use super::accounts::{Account, MESSAGE_BYTES};
+use super::fan_out::Unmatched;
+use super::messages::{Messages, Summary};
+use super::{Performed, Store, StoreQuery};
+use crate::wire::{Limits, Status, answer, request::Kind as Request};
+
+/// The limits until the first client connects, as in a store that is being restored.
+const NO_LIMITS: Limits = Limits {
+    sessions: u64::MAX,
+    retained: u64::MAX,
+    bytes: u64::MAX,
+    memory: u64::MAX,
+    user_memory: u64::MAX,
+    user_bytes: u64::MAX,
+    absent_len: u64::MAX,
+    absent_bytes: u64::MAX,
+    keeps_qos_0: false,
+};
 
 /// The state of one virtual host's store.
 #[derive(Clone, Debug)]
 pub struct StoreMachine {
     pub(super) messages: Messages,
     pub store: Store,
-    /// How many more expired messages this entry can remove.
-    expired_left: usize,
 }
 
-impl StoreMachine {
-    /// The retained messages from this routing key on, ascending: the key, the number, the message, and when it expires.
-    pub fn retained<'a>(&'a self, from: &'a str) -> impl Iterator<Item = (&'a RoutingKey, u64, LogRef, Option<u64>)> {
-        self.store.retained.range::<str, _>((Bound::Included(from), Bound::Unbounded)).filter_map(|(key, seq)| {
-            let (_, log_ref, expires_ms) = self.messages.from(*seq).next().filter(|(found, ..)| found == seq)?;
-            Some((key, *seq, log_ref, (expires_ms > 0).then_some(expires_ms)))
-        })
-    }
-
-    fn expire(&mut self) {
-        while self.expired_left > 0
-            && let Some((_, seq)) = self.messages.next_expiry().filter(|(due_ms, _)| *due_ms <= self.base().now_ms)
-        {
-            self.expired_left -= 1;
-            self.store.forget(seq);
-            self.messages.remove(seq, Exit::Expired);
-            self.base_mut().totals.expired += 1;
-        }
-    }
-
-    /// The sessions for a backup, each with the number of its will. A will may have been lost with its log entry.
-    fn saved_sessions(&self) -> impl Iterator<Item = (Option<u64>, SavedSession)> {
-        self.store.saved(self.base().now_ms).map(|(will, saved)| {
-            match will.filter(|will| self.messages.get(*will).is_some()) {
-                Some(will) => (Some(will), saved),
-                None => (None, SavedSession { will_delay_s: None, ..saved }),
-            }
-        })
-    }
+fn summarized(message: &Arrival<'_>) -> (LogRef, Summary) {
+    (message.log_ref, Summary::of(&message.stored))
 }
 
 impl Rules for StoreMachine {
     fn on(base: Base) -> Self {
-        Self { messages: Messages::new(base), store: Store::default(), expired_left: 0 }
+        Self { messages: Messages::new(base), store: Store { limits: NO_LIMITS, ..Store::default() } }
     }
 
     fn base(&self) -> &Base {
@@ -69,17 +54,23 @@ impl Rules for StoreMachine {
         &mut self.messages.base
     }
 
-    /// Removes what has expired, sends the wills that are due and ends the sessions that have expired, up to the limit for one
-    /// entry.
-    fn open_entry(&mut self, meta: &Meta, _: &[u8], _: &mut Vec<Effect>) {
-        self.base_mut().open_entry(meta);
-        let steps_max = self.base().config.bounds.expired_max;
-        self.expired_left = steps_max;
-        self.expire();
-        let due = self.store.deadlines.iter().take_while(|(due_ms, _)| *due_ms <= meta.time_ms).take(steps_max);
-        for id in Vec::from_iter(due.map(|(_, id)| id.clone())) {
-            self.messages.act_on_deadline(&mut self.store, &id);
+    /// Does what is due or was left over. Each kind of work has the steps of an entry, so that none keeps the others waiting.
+    fn open_entry(&mut self, meta: &Meta, _: &[u8], out: &mut Vec<Effect>) {
+        let Self { messages, store } = self;
+        messages.base.open_entry(meta);
+        messages.renew_steps();
+        messages.expire_retained(store);
+        messages.renew_steps();
+        while messages.has_steps()
+            && let Some((_, id)) = store.deadlines.first().filter(|(due_ms, _)| *due_ms <= meta.time_ms).cloned()
+        {
+            messages.act_on_deadline(store, &id);
+            messages.spend(1);
         }
+        messages.renew_steps();
+        messages.serve_due(store);
+        messages.renew_steps();
+        self.after_command(out);
     }
 
     fn close_entry(&mut self, index: u64, payload: &[u8]) {
@@ -90,23 +81,36 @@ impl Rules for StoreMachine {
     }
 
     fn next_deadline(&self) -> Option<u64> {
-        let due = self.messages.next_expiry().map(|(due_ms, _)| due_ms).into_iter().chain(self.store.next_deadline());
-        Some(due.min().filter(|_| !self.base().ended)?.max(self.base().now_ms + 1))
+        let Store { unmatched, due, unreviewed, deadlines, expiries, .. } = &self.store;
+        let has_work = !unmatched.is_empty() || !due.is_empty() || unreviewed.is_some();
+        let times = [has_work.then_some(0), deadlines.first().map(|it| it.0), expiries.first().map(|it| it.0)];
+        Some(times.into_iter().flatten().min().filter(|_| !self.base().ended)?.max(self.base().now_ms + 1))
     }
 
-    /// Replaces the retained message with this one's routing key. Refuses it for a limit, or if the session is no owner: its
-    /// client may have retained a later value through its next connection.
-    fn publish(&mut self, slot: u32, message: &Arrival<'_>, _: &mut Vec<Effect>) -> bool {
-        let (Self { messages, store, .. }, retain) = (self, Retain::of(&message.stored));
-        let may = messages.base.salvage_since.is_some()
-            || (store.owners.contains_key(&messages.base.session(slot))
-                && messages.may_retain(store, message.log_ref, &retain));
-        may.then(|| messages.retain(store, message.log_ref, retain)).is_some()
+    fn needs_ticks_first(&self, _: u64, _: &dyn Fn() -> bool) -> bool {
+        !self.store.unmatched.is_empty()
     }
 
-    fn restore_message(&mut self, Arrival { log_ref, stored, .. }: &Arrival<'_>, state: &Restore) -> bool {
-        self.base_mut().restore_dead_letter(*log_ref, state)
-            || self.messages.restore(&mut self.store, *log_ref, stored, state)
+    /// Gives a message to its subscribers. If one of them refuses it, the others get it all the same, unless it is from a queue
+    /// that will send it again.
+    fn publish(&mut self, _: u32, message: &Arrival<'_>, _: &mut Vec<Effect>) -> bool {
+        let (Self { messages, store }, (log_ref, summary)) = (self, summarized(message));
+        let may_refuse = messages.base.salvage_since.is_none() && !messages.base.is_repeat(&message.stored);
+        let is_refused = may_refuse && store.is_refused(&summary);
+        if (may_refuse && messages.is_overfull(store)) || (is_refused && message.stored.origin.is_some()) {
+            messages.base.totals.refused += 1;
+            return false;
+        }
+        if messages.base.is_new(&message.stored, log_ref.index) {
+            let message = messages.keep(log_ref, &summary);
+            messages.enqueue(store, Unmatched { message, summary, is_refused });
+        }
+        !is_refused
+    }
+
+    fn restore_message(&mut self, message: &Arrival<'_>, state: &Restore) -> bool {
+        self.base_mut().restore_dead_letter(message.log_ref, state)
+            || self.messages.restore(&mut self.store, summarized(message), state)
     }
 
     fn call(
@@ -119,13 +123,9 @@ impl Rules for StoreMachine {
         let request = Request::from_bytes(request)?;
         let session = match slot {
             Some(slot) => self.base().session(slot),
-            None if matches!(request, Request::QueuesDeleted(_) | Request::Checked(_) | Request::Rewrite(_)) => {
-                SessionId::SYSTEM
-            }
-            None => return None,
+            None => request.is_system().then_some(SessionId::SYSTEM)?,
         };
-        let message = message.map(|message| (message.log_ref, message.stored));
-        match self.messages.perform(&mut self.store, session, &request, message, out) {
+        match self.messages.perform(&mut self.store, (session, seq), &request, message.map(summarized), out) {
             Performed::Accepted => self.messages.answer(&self.store, session, seq, &request, out),
             Performed::Failed(status) => out.push(answer(session, seq, status.into())),
             Performed::Refused => return Some(false),
@@ -140,64 +140,105 @@ impl Rules for StoreMachine {
             .is_some()
     }
 
-    fn after_command(&mut self, _: &mut Vec<Effect>) {
-        self.expire();
+    fn after_command(&mut self, out: &mut Vec<Effect>) {
+        self.messages.fan_out(&mut self.store);
+        out.append(&mut self.messages.effects);
     }
 
     fn dead_letters_removed(&mut self, numbers: &[NumberRange]) {
         for range in numbers {
-            self.store.forget_letters(range.first..=range.first.saturating_add(u64::from(range.len) - 1));
+            let numbers = range.first..=range.first.saturating_add(u64::from(range.len) - 1);
+            self.store.forget_letters(numbers, &mut self.messages.effects);
         }
     }
 
+    fn reconfigure(&mut self, config: &Config) {
+        self.store.policies = Policies::decode(&config.settings.policies);
+        self.store.unreviewed = self.store.clients.keys().next().cloned();
+    }
+
     fn clear(&mut self) -> u64 {
-        let all = Vec::from_iter(self.messages.from(0).map(|(seq, ..)| seq));
-        for &seq in &all {
-            self.store.forget(seq);
-            self.messages.take(seq);
-        }
-        all.len() as u64
+        let letters = std::mem::take(&mut self.store.letters);
+        self.store = Store::default();
+        letters.into_iter().for_each(|(number, letter)| self.store.add_letter(number, letter));
+        self.messages.clear()
     }
 
     fn session_ended(&mut self, _: u32, session: SessionId) {
         self.store.ousted.remove(&session);
+        self.store.routes.session_ended(session);
         self.messages.leave(&mut self.store, session);
+    }
+
+    fn remind(&self, slot: u32, out: &mut Vec<Effect>) {
+        self.store.owners.get(&self.base().session(slot)).into_iter().for_each(|id| self.store.tell_forwarded(id, out));
     }
 
     fn repeat_notices(&self, out: &mut Vec<Effect>) {
         out.extend(self.store.ousted.iter().map(|session| answer(*session, 0, Status::Ousted.into())));
     }
 
+    fn redeliver(&self, slot: u32, _: &Resync, out: &mut Vec<Effect>) -> bool {
+        let session = self.base().session(slot);
+        let backlog = self.store.owned_by(session).and_then(|(_, client)| client.backlog.as_ref());
+        backlog.into_iter().for_each(|backlog| backlog.repeat(session, 0, &self.messages, out));
+        false
+    }
+
     fn contents(&self) -> Stats {
-        Stats { ready: self.messages.len() as u64, ready_bytes: self.messages.bytes(), ..Stats::default() }
+        self.messages.contents()
     }
 
     fn log_refs(&self) -> Box<dyn Iterator<Item = LogRef> + '_> {
-        Box::new(self.messages.from(0).map(|(_, log_ref, _)| log_ref))
+        Box::new(self.messages.from(0).map(|(_, kept)| kept.log_ref))
     }
 
     fn list(&self, from: u64, count: usize) -> Vec<Listed> {
-        self.messages.from(from).take(count).map(|(seq, log_ref, _)| (seq, log_ref, MessageState::Ready, 0)).collect()
+        self.messages
+            .from(from)
+            .take(count)
+            .map(|(number, kept)| (number, kept.log_ref, MessageState::Ready, 0))
+            .collect()
     }
 
     fn numbers(&self) -> Range<u64> {
-        0..self.messages.next_seq()
+        0..self.messages.next_number()
     }
 
     fn own_memory(&self) -> usize {
-        size_of::<Store>() + self.messages.len() * 2 * size_of::<(u64, LogRef, u64)>()
+        let accounts = [Account::Sessions, Account::Retained, Account::Backlog, Account::LimitedBacklog];
+        let deliveries = self.contents().unacked * MESSAGE_BYTES;
+        size_of::<Store>()
+            + (accounts.map(|account| self.store.accounts.total[account]).iter().sum::<u64>() + deliveries) as usize
     }
 
     fn query(&self, question: &str) -> Option<String> {
         serde_json::to_string(&serde_json::from_str::<StoreQuery>(question).ok()?.read(self)).ok()
     }
 
-    fn remove_lost(&mut self, is_lost: &dyn Fn(LogRef) -> bool, _: &mut Vec<Effect>) {
-        for (seq, ..) in Vec::from_iter(self.messages.from(0).filter(|(_, log_ref, _)| is_lost(*log_ref))) {
-            self.store.forget(seq);
-            self.messages.remove(seq, Exit::Lost);
-            self.base_mut().losses.messages += 1;
+    fn remove_lost(&mut self, is_lost: &dyn Fn(LogRef) -> bool, out: &mut Vec<Effect>) {
+        let Self { messages, store } = self;
+        let lost_before = messages.base.totals.gone[Exit::Lost];
+        let retained = store.retained.iter().filter(|(_, retained)| is_lost(messages.get(retained.message).log_ref));
+        for key in Vec::from_iter(retained.map(|(key, _)| key.clone())) {
+            messages.delete_retained(store, &key, Exit::Lost);
         }
+        for unmatched in std::mem::take(&mut store.unmatched) {
+            match is_lost(messages.get(unmatched.message).log_ref) {
+                true => messages.release(unmatched.message, Exit::Lost),
+                false => store.unmatched.push_back(unmatched),
+            }
+        }
+        for id in Vec::<ClientId>::from_iter(store.clients.keys().cloned()) {
+            let mut client = store.take(&id).expect("no session ends meanwhile");
+            let will = client.will.take_if(|will| is_lost(messages.get(will.message).log_ref));
+            will.into_iter().for_each(|will| messages.release(will.message, Exit::Lost));
+            let had_deliveries = client.backlog.iter_mut().any(|backlog| backlog.remove(Exit::Lost, messages, is_lost));
+            // Its owner may wait for a delivery that will not come. The next one begins with what is left.
+            client.owner.filter(|_| had_deliveries).into_iter().for_each(|owner| store.oust(owner, out));
+            messages.serve(store, id, client);
+        }
+        messages.base.losses.messages += messages.base.totals.gone[Exit::Lost] - lost_before;
     }
 
     fn write_state(&self, out: &mut Writer, _: &Positions) {
@@ -208,37 +249,23 @@ impl Rules for StoreMachine {
     fn read_state(&mut self, input: &mut Reader<'_>) -> Result<(), Error> {
         self.messages.read(input)?;
         self.store = input.take()?;
-        self.store.finish_restore();
-        Ok(())
+        ensure(self.store.finish_restore(&self.messages), "retained message")
     }
 
     fn snapshot_bytes(&self) -> u64 {
-        128 * self.store.clients.len() as u64
+        // Beside its names, a snapshot has few bytes of what an account counts.
+        128 * self.store.clients.len() as u64 + self.store.accounts.total[Account::Sessions] / 8
     }
 
     fn open_backup(&self, base: Base) -> AnyMachine {
-        Box::new(Self { messages: self.messages.copy(base), store: self.store.clone(), expired_left: 0 })
+        Box::new(Self { messages: self.messages.copy(base), store: self.store.clone() })
     }
 
     fn backup_len(&self) -> u64 {
-        (self.messages.len() + self.saved_sessions().filter(|(will, _)| will.is_none()).count()) as u64
+        self.records_len()
     }
 
-    /// A session goes with its will, or else after the messages.
     fn read_backup(&self) -> Box<dyn BackupReader> {
-        let state = |saved: SavedSession| Restore {
-            own: saved.encode_to_vec().into(),
-            queues: saved.holds.into_iter().map(|hold| (hold.queue, hold.group)).collect(),
-            ..Restore::default()
-        };
-        let (wills, others): (Vec<_>, Vec<_>) = self.saved_sessions().partition(|(will, _)| will.is_some());
-        let mut wills = BTreeMap::from_iter(wills);
-        let messages =
-            Vec::from_iter(self.messages.from(0)).into_iter().map(move |(seq, log_ref, expires_ms)| -> Saved {
-                (log_ref, Restore { expires_ms, ..wills.remove(&Some(seq)).map(state).unwrap_or_default() }, None)
-            });
-        self.base().backup_reader(
-            messages.chain(others.into_iter().map(move |(_, saved)| (LogRef::default(), state(saved), None))),
-        )
+        self.base().backup_reader(self.records())
     }
 }

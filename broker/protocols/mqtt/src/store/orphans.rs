@@ -32,10 +32,6 @@ impl Store {
         queues.map(move |(number, (due_ms, name))| (*number, if *number <= early { 0 } else { *due_ms }, name.as_str()))
     }
 
-    pub(super) fn is_announced(&self, name: &str) -> bool {
-        self.announced.queues.values().any(|(_, announced)| announced == name)
-    }
-
     /// Returns false if there is no room.
     pub(super) fn announce(&mut self, name: &str, now_ms: u64) -> bool {
         let Announced { queues, last } = &mut self.announced;

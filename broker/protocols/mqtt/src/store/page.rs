@@ -1,13 +1,20 @@
 //! What the leader of a store tells operators of its sessions and retained messages.
 
+use std::ops::Bound;
+
 use serde::{Deserialize, Serialize};
 use warren_model::name::{ClientId, RoutingKey};
+use warren_proto::record::{Exit, SessionId};
 
-use super::{Accounts, Client, StoreMachine};
+use super::{Client, StoreMachine, Usage};
+use crate::wire::{Hold, Limits};
 
 /// A page ends after so many rows, or when its names have so many bytes.
 const ROWS_MAX: usize = 1_000;
 const BYTES_MAX: usize = 1 << 20;
+
+/// The sessions of a page share this many subscriptions.
+const SUBSCRIPTIONS_MAX: usize = 10_000;
 
 /// Asks for sessions in the order of their client ids, or for retained messages in the order of their routing keys.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -21,20 +28,40 @@ pub struct StoreQuery {
 
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct StorePage {
-    pub sessions: Vec<(ClientId, Client)>,
-    pub retained: Vec<Retained>,
+    pub sessions: Vec<SessionRow>,
+    pub retained: Vec<RetainedRow>,
     /// The `from` of the next page, if there is one.
     pub next: Option<String>,
     /// The totals of the store.
     pub sessions_len: usize,
     pub retained_len: usize,
-    /// Its memory, and the limit for each account.
-    pub accounts: Accounts,
-    pub account_max: u64,
+    /// How many messages sessions have not got because of a limit, if no dead-letter exchange has got them either.
+    pub dropped: u64,
+    pub usage: Usage,
+    pub limits: Limits,
+}
+
+/// Times are in milliseconds since 1970.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct SessionRow {
+    pub client_id: ClientId,
+    pub owner: Option<SessionId>,
+    pub left_ms: u64,
+    pub expiry_s: u32,
+    pub ends_ms: Option<u64>,
+    pub has_will: bool,
+    pub holds: Vec<Hold>,
+    /// The number of the subscriptions that the store has, and the first of them: each binding key with its QoS.
+    pub subscriptions: (usize, Vec<(RoutingKey, u8)>),
+    /// How many messages wait, the size of their bodies, and how many deliveries are unfinished.
+    pub lengths: (u64, u64, u64),
+    /// The limits for the first two while it is absent.
+    pub limits: [Option<u64>; 2],
+    pub dropped: u64,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
-pub struct Retained {
+pub struct RetainedRow {
     pub key: RoutingKey,
     /// Its number in the store's queue.
     pub number: u64,
@@ -44,12 +71,46 @@ pub struct Retained {
     pub expires_ms: Option<u64>,
 }
 
+impl StorePage {
+    /// How many subscriptions each of this many sessions shows.
+    pub fn subscriptions_max(sessions: usize) -> usize {
+        SUBSCRIPTIONS_MAX / sessions.max(1)
+    }
+}
+
+impl SessionRow {
+    fn of(id: &ClientId, client: &Client, defaults: &Limits, shown_max: usize) -> Self {
+        let backlog = client.backlog.as_deref();
+        let subscriptions = backlog.map(|backlog| {
+            let shown = backlog.subscriptions().take(shown_max).map(|(key, it)| (key.clone(), it.options.qos as u8));
+            (backlog.subscriptions().len(), shown.collect())
+        });
+        Self {
+            client_id: id.clone(),
+            owner: client.owner,
+            left_ms: client.left_ms,
+            expiry_s: client.expiry_s,
+            ends_ms: client.ends_ms(),
+            has_will: client.will.is_some(),
+            holds: client.holds.clone(),
+            subscriptions: subscriptions.unwrap_or_default(),
+            lengths: backlog.map(|backlog| backlog.lengths()).unwrap_or_default(),
+            limits: backlog.map(|backlog| backlog.limits(defaults)).unwrap_or_default(),
+            dropped: backlog.map_or(0, |backlog| backlog.dropped),
+        }
+    }
+}
+
 impl StoreQuery {
-    pub fn read(&self, machine: &StoreMachine) -> StorePage {
-        let store = &machine.store;
-        let (sessions_len, retained_len) = (store.sessions_len().0, store.retained_len());
-        let (accounts, account_max) = store.accounts();
-        let mut page = StorePage { sessions_len, retained_len, accounts, account_max, ..StorePage::default() };
+    pub fn read(&self, StoreMachine { messages, store }: &StoreMachine) -> StorePage {
+        let mut page = StorePage {
+            sessions_len: store.clients.len(),
+            retained_len: store.retained.len(),
+            dropped: messages.base.totals.gone[Exit::MaxLen],
+            usage: store.accounts.total,
+            limits: store.limits,
+            ..StorePage::default()
+        };
         let (from, mut rows, mut bytes) = (self.from.as_str().max(&self.prefix), 0, 0);
         let mut takes = |name: &str, more_bytes: usize| {
             let is_wanted = name.starts_with(&self.prefix);
@@ -59,16 +120,19 @@ impl StoreQuery {
             is_wanted && has_room
         };
         if self.is_for_retained {
-            let found = machine.retained(from).take_while(|(key, ..)| takes(key, 0));
-            page.retained = found
-                .map(|(key, number, at, expires_ms)| Retained { key: key.clone(), number, len: at.len, expires_ms })
-                .collect();
+            let all = store.retained.range::<str, _>((Bound::Included(from), Bound::Unbounded));
+            let row = |(key, retained): (&RoutingKey, &super::Retained)| {
+                let kept = messages.get(retained.message);
+                let expires_ms = Some(kept.expires_ms).filter(|expires_ms| *expires_ms < u64::MAX);
+                RetainedRow { key: key.clone(), number: retained.message, len: kept.log_ref.len, expires_ms }
+            };
+            page.retained = all.take_while(|(key, _)| takes(key, 0)).map(row).collect();
         } else {
             let held = |client: &Client| client.holds.iter().map(|hold| hold.queue.len() + hold.filter.len()).sum();
-            let found = store.clients(from).take_while(|(id, client)| takes(id, held(client)));
-            // No listing shows what is pending, and JSON has no form for its keys.
-            let listed = |client: &Client| Client { pending: Default::default(), ..client.clone() };
-            page.sessions = found.map(|(id, client)| (id.clone(), listed(client))).collect();
+            let found = Vec::from_iter(store.clients(from).take_while(|(id, client)| takes(id, held(client))));
+            let shown_max = StorePage::subscriptions_max(found.len());
+            page.sessions =
+                found.iter().map(|(id, client)| SessionRow::of(id, client, &store.limits, shown_max)).collect();
         }
         page
     }

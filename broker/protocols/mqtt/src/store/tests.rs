@@ -1,14 +1,18 @@
 //! MQTT's commands for the scripts of the machines' `table.rs`, and random scripts for a store.
 //!
 //! ```text
-//! connect CLIENT [clean] [forced] [expiry=S] [found=GROUP] [bytes=LIMIT] [memory=LIMIT] [will=DELAY_S [MESSAGE]]
+//! connect CLIENT [clean] [forced] [expiry=S] [found=GROUP] [user=N] [LIMIT=N]... [will=DELAY_S [MESSAGE]]
 //! disconnect [keep-will] [expiry=S] · hold GROUP [queue=N] [share=FILTER] · let-go GROUP
-//! forward PACKET_ID [MESSAGE] · pubrel PACKET_ID · retain MESSAGE · lookup BINDING_KEY [before=N]
+//! forward PACKET_ID [MESSAGE] · pubrel PACKET_ID · retain MESSAGE · send MESSAGE · lookup BINDING_KEYS [before=N]
+//! subscribe BINDING_KEYS [options=BYTE] · unsubscribe BINDING_KEYS · routed NUMBER · reroute NUMBER
+//! settle CREDIT [done=RANGES] [rejected=RANGES] [pubrec=RANGES] [missing=AFTER] [unsent=AFTER]
 //! end-session CLIENT · delete-retained KEY · deleted GROUP · announce NAME · checked GROUPS
-//! MESSAGE = [retained=KEY] [body=BYTES] [ttl=MS]
+//! MESSAGE = [retained=KEY | key=KEY] [qos=N] [body=BYTES] [ttl=MS]
+//! LIMIT = bytes, memory, user-memory, user-bytes or absent
 //! ```
 //!
-//! The store has room for three sessions, three retained messages and 1,000 bytes.
+//! The store has room for three sessions, three retained messages and 1,000 bytes. A delivery is shown with the three numbers
+//! that `wire.rs` gives it: for a backlog its own, the previous one and its flags.
 
 #[path = "../../../../machines/src/queue/tests/table.rs"]
 mod table;
@@ -21,7 +25,7 @@ use warren_model::mqtt::message::Incoming;
 use warren_model::mqtt::topic::Mapping;
 use warren_model::mqtt::{Properties, Qos};
 use warren_proto::machine::Meta;
-use warren_proto::queue::reply::Kind as ReplyKind;
+use warren_proto::queue::{self, reply::Kind as ReplyKind};
 use warren_proto::record::{BatchWriter, Command, Exit, NumberRange, Outcome, Publish, messages, system};
 use warren_proto::version;
 
@@ -32,7 +36,7 @@ type Subject = StoreMachine;
 
 #[test]
 fn the_store_answers_as_the_script_says() {
-    table::check_file("store/tests/cases.txt");
+    ["sessions", "backlogs"].into_iter().for_each(|name| table::check_file(&format!("store/tests/{name}.txt")));
 }
 
 /// Compares the counts with the messages.
@@ -42,13 +46,27 @@ fn check(machine: &StoreMachine) {
     let letters = machine.base().dead_letters(0).map(|(_, letter)| letter.log_ref);
     let entries = BTreeSet::from_iter(places.into_iter().chain(letters).map(|at| at.index));
     assert_eq!(BTreeSet::from_iter(machine.live().into_iter().flatten()), entries);
+    let Store { clients, retained, unmatched, .. } = &machine.store;
+    let items = clients.values().flat_map(|client| client.backlog.iter().flat_map(|backlog| backlog.items()));
+    let wills = clients.values().filter_map(|client| Some(client.will.as_ref()?.message));
+    let others = retained.values().map(|it| it.message).chain(unmatched.iter().map(|it| it.message));
+    let holders = Vec::from_iter(items.map(|item| item.message).chain(wills).chain(others));
+    assert_eq!(machine.stats().ready + machine.stats().unacked, holders.len() as u64);
+    assert_eq!(BTreeSet::from_iter(holders), machine.messages.from(0).map(|(number, _)| number).collect());
+}
+
+/// The retained messages, each with the index of its entry.
+fn retained(machine: &StoreMachine) -> Vec<(&str, u64)> {
+    let all = machine.store.retained.iter();
+    all.map(|(key, retained)| (key.as_str(), machine.messages.get(retained.message).log_ref.index)).collect()
 }
 
 fn push_own(batch: &mut BatchWriter, words: &[&str]) {
     let flag = |name| words.contains(&name);
     let key: Option<String> = option(words, "retained");
-    let (retain, properties) = (key.is_some(), &Properties::default());
-    let head = Incoming { qos: Qos::ExactlyOnce, retain, client_id: "", received_ms: 0, properties };
+    let (retain, key, properties) = (key.is_some(), key.or_else(|| option(words, "key")), &Properties::default());
+    let qos = option(words, "qos").and_then(Qos::of).unwrap_or(Qos::ExactlyOnce);
+    let head = Incoming { qos, retain, client_id: "", received_ms: 0, properties };
     let head = head.head("", Mapping::default());
     let message = Publish {
         format: head.format,
@@ -64,9 +82,42 @@ fn push_own(batch: &mut BatchWriter, words: &[&str]) {
     };
     let numbers = || ranges(words[1]).into_iter().flat_map(NumberRange::numbers).collect();
     let (expiry_s, will_delay_s) = (option(words, "expiry").unwrap_or(0), option(words, "will"));
-    let (bytes, memory) = (option(words, "bytes").unwrap_or(1_000), option(words, "memory").unwrap_or(u64::MAX));
+    let limit = |name| option(words, name).unwrap_or(u64::MAX);
+    let limits = mqtt::Limits {
+        sessions: 3,
+        retained: 3,
+        bytes: option(words, "bytes").unwrap_or(1_000),
+        memory: limit("memory"),
+        user_memory: limit("user-memory"),
+        user_bytes: limit("user-bytes"),
+        absent_len: limit("absent"),
+        absent_bytes: u64::MAX,
+        keeps_qos_0: false,
+    };
+    let keys = || words[1].split(',').map(String::from);
+    let listed = |name| {
+        Vec::from_iter(option(words, name).iter().flat_map(|it: &String| ranges(it)).flat_map(NumberRange::numbers))
+    };
+    let forward =
+        |packet_id| Request::Forward(mqtt::Forward { number: batch.next_seq(), packet_id, is_repeated: packet_id > 0 });
     let request = match words[0] {
-        "retain" => return batch.publish(&message),
+        "send" => return batch.publish(&message),
+        "retain" => forward(0),
+        "subscribe" => {
+            let filter = |key| mqtt::Filter { key, options: option(words, "options").unwrap_or(2), id: 0 };
+            Request::Subscribe(mqtt::Subscribe { added: keys().map(filter).collect(), ..Default::default() })
+        }
+        "unsubscribe" => Request::Subscribe(mqtt::Subscribe { removed: keys().collect(), ..Default::default() }),
+        "routed" => Request::Routed(number(words[1])),
+        "reroute" => Request::Reroute(mqtt::Reroute { number: number(words[1]), keys: Vec::new() }),
+        "settle" => Request::Settle(mqtt::Settle {
+            done: listed("done"),
+            rejected: listed("rejected"),
+            received: listed("pubrec"),
+            credit: number(words[1]),
+            missing_after: option(words, "missing"),
+            unsent_after: option(words, "unsent"),
+        }),
         "connect" => Request::Connect(mqtt::Connect {
             client_id: words[1].into(),
             clean_start: flag("clean"),
@@ -74,17 +125,22 @@ fn push_own(batch: &mut BatchWriter, words: &[&str]) {
             will_delay_s: will_delay_s.unwrap_or(0),
             is_forced: flag("forced"),
             found: option(words, "found").map(hold).into_iter().collect(),
-            limits: Some(mqtt::Limits { sessions: 3, retained: 3, bytes, memory }),
-            ..mqtt::Connect::default()
+            limits: Some(limits),
+            user: option(words, "user").unwrap_or(0),
+            may_replace: false,
         }),
         "disconnect" => Request::Disconnect(mqtt::Disconnect { keeps_will: flag("keep-will"), expiry_s }),
         "hold" => Request::Hold(hold(number(words[1]))),
         "let-go" => Request::LetGo(words[1].into()),
-        "forward" => Request::Forward(number(words[1])),
+        "forward" => forward(number(words[1])),
         "pubrel" => Request::Release(number(words[1])),
         "lookup" => {
             let before = option(words, "before").unwrap_or(0);
-            Request::Lookup(mqtt::Lookup { key: words[1].into(), from: String::new(), before, count_max: u32::MAX })
+            Request::Lookup(mqtt::Lookup {
+                keys: keys().collect(),
+                before: keys().map(|_| before).collect(),
+                from: String::new(),
+            })
         }
         "end-session" => Request::EndSession(words[1].into()),
         "delete-retained" => Request::DeleteRetained(words[1].into()),
@@ -94,7 +150,7 @@ fn push_own(batch: &mut BatchWriter, words: &[&str]) {
         unknown => panic!("no command {unknown:?}"),
     };
     let mut payload = BytesMut::new();
-    if will_delay_s.is_some() || words[0] == "forward" {
+    if will_delay_s.is_some() || matches!(request, Request::Forward(_)) {
         message.encode(&mut payload);
     }
     batch.push(&Command::Call { offset: 0, payload: &payload, request: &request.to_bytes() });
@@ -104,12 +160,13 @@ fn describe_own(reply: &ReplyKind) -> Option<String> {
     let ReplyKind::Answer(answer) = reply else { return None };
     Some(match &Answer::from_bytes(answer)? {
         Answer::Status(status) => format!("{:?}", Status::try_from(*status).expect("a status")),
-        Answer::Connected(mqtt::Connected { is_present, holds, unreleased, .. }) => {
+        Answer::Connected(mqtt::Connected { is_present, holds, unreleased, received, .. }) => {
             let groups = Vec::from_iter(holds.iter().map(|hold| hold.group));
-            format!("Connected, present: {is_present}, holds {groups:?}, unreleased {unreleased:?}")
+            let received = if received.is_empty() { String::new() } else { format!(", received {received:?}") };
+            format!("Connected, present: {is_present}, holds {groups:?}, unreleased {unreleased:?}{received}")
         }
         Answer::Found(found) => format!("Found {}", found.count),
-        Answer::Unreleased(_) => return None,
+        Answer::Forwarded(forwarded) => format!("Forwarded {}, left {}", forwarded.number, forwarded.left),
     })
 }
 
@@ -117,7 +174,7 @@ fn describe_own(reply: &ReplyKind) -> Option<String> {
 fn summary(machine: &StoreMachine) -> String {
     let store = &machine.store;
     let pending_deletions = Vec::from_iter(store.pending_deletions());
-    let (mut owners, mut wills, mut clients) = (BTreeSet::new(), 0, Vec::new());
+    let (mut owners, mut clients) = (BTreeSet::new(), Vec::new());
     for (id, client) in store.clients("") {
         assert!(
             client.owner.is_none_or(|owner| owners.insert(owner) && machine.base().sessions().any(|it| it == owner))
@@ -127,13 +184,19 @@ fn summary(machine: &StoreMachine) -> String {
             client.holds.iter().all(|hold| !pending_deletions.contains(&hold.group)),
             "a session holds a queue that is pending deletion"
         );
-        wills += usize::from(client.will.is_some());
-        clients.push(format!("{id}{}", if client.owner.is_some() { "" } else { " (away)" }));
+        let mut text = format!("{id}{}", if client.owner.is_some() { "" } else { " (away)" });
+        if let Some(backlog) = client.backlog.as_ref().filter(|backlog| !backlog.is_empty()) {
+            let (waiting, _, sent) = backlog.lengths();
+            text += &format!(" waiting {waiting} sent {sent} dropped {}", backlog.dropped);
+        }
+        clients.push(text);
     }
-    let retained = Vec::from_iter(machine.retained("").map(|(key, ..)| key.to_string()));
-    assert_eq!((store.sessions_len().1, store.retained_len()), (owners.len(), retained.len()));
-    assert_eq!(machine.messages.len(), wills + retained.len(), "a kept message is a will or retained");
+    let retained = Vec::from_iter(retained(machine).into_iter().map(|(key, _)| key));
+    assert_eq!(store.owners.len(), owners.len());
+    let change =
+        store.routes.next_change(0).map(|it| format!(", change {} +{:?} -{:?}", it.number, it.added, it.removed));
     format!(", sessions [{}], retained [{}], deleting {pending_deletions:?}", clients.join(", "), retained.join(", "))
+        + &change.unwrap_or_default()
 }
 
 #[test]
@@ -161,8 +224,8 @@ fn a_sweep_frees_the_old_entries_and_a_salvage_needs_only_its_copies() {
     for machine in [&mut machine, &mut salvage] {
         machine.apply(&meta(2), &newer, &mut Vec::new());
         machine.apply(&meta(3), &copies, &mut Vec::new());
-        let retained = Vec::from_iter(machine.retained("").map(|(key, _, at, _)| (key.as_str(), at.index)));
-        assert_eq!(retained, [("k", 3), ("l", 2)]);
+        assert_eq!(retained(machine), [("k", 3), ("l", 2)]);
+        machine.apply(&meta(4), &system(&Command::RemoveDeadLetters(Exit::NoRoute, ranges("1-3"))), &mut Vec::new());
         assert!(!machine.is_live(1) && machine.next_rewrite(0).is_none());
     }
     assert_eq!(machine.messages.len(), 3, "the will has moved too");
@@ -184,29 +247,36 @@ fn a_damaged_entry_costs_a_store_only_the_messages_in_its_holes() {
     let lost = system(&Command::PartsLost(1, vec![NumberRange { first: 0, len: hole.end as u32 }]));
     for machine in [&mut applied, &mut salvage] {
         machine.apply(&meta(2), &lost, &mut Vec::new());
-        assert_eq!(Vec::from_iter(machine.retained("").map(|(key, ..)| key.as_str())), ["l"]);
+        assert_eq!(retained(machine), [("l", 1)]);
         let clients = machine.store.clients("");
         assert_eq!(Vec::from_iter(clients.map(|(_, client)| client.holds.len())), [1]);
         machine.apply(&meta(3), &system(&Command::NodeDown { node: 1, incarnation: 1 }), &mut Vec::new());
-        assert_eq!((machine.messages.len(), machine.base().dead_letters(0).count()), (1, 0), "no will is sent");
+        assert_eq!((machine.messages.len(), machine.store.sent_wills.len()), (1, 0), "no will is sent");
     }
 }
 
 /// One line of a script. Few names and small numbers make the commands meet.
 fn line() -> impl Strategy<Value = String> {
-    let message = "( retained=(k|k\\.a|k\\.b|l))?( body=(0|300))?( ttl=[1-9]000)?";
+    let message = "( (retained|key)=(k|k\\.a|k\\.b|l))?( qos=[01])?( body=(0|300))?( ttl=[1-9]000)?";
     let commands = [
         format!(
-            "connect [wxyz]( clean)?( forced)?( expiry=[259])?( found=[1-4])?( memory=[36]00)?( will=[03]{message})?"
+            "connect [wxyz]( clean)?( forced)?( expiry=[259])?( found=[1-4])?( (memory|user-memory)=[1-4]000)?( absent=2)?( user-bytes=400)?( will=[03]{message})?"
         ),
         format!("connect [xy] forced expiry=9 will=[03]{message}"),
         format!("forward [12]{message}|pubrel [12]"),
         format!("retain{message}|lookup (#|k\\.\\*|l)"),
+        format!("send{message}; send{message}"),
+        "(un)?subscribe (#|k\\.\\*|l|k,l)( options=(0|1|18))?|routed [1-9]|reroute 3".to_owned(),
+        "settle [139]( done=[1-3]-[3-6])?( rejected=[1-4])?( pubrec=[1-4])?( missing=[0-2])?( unsent=[0-3])?"
+            .to_owned(),
         "hold [1-4]( queue=1)?( share=s)?|let-go [1-4]|deleted [1-4]|announce [1-4]|checked [1-4]".to_owned(),
         "disconnect( keep-will)?( expiry=5)?|end-session [xy]|delete-retained k".to_owned(),
     ];
     let (session, command) = ("[a-f]@[12]\\.1", commands.join("|"));
-    let others = format!("down {session}|node-unreachable 2 1|tick|new-term|leader|delivered [1-9]|delivered 1-20");
+    let policy = r#"policy=\{"(max-length|message-ttl)":(1|3000)(,"overflow":"reject-publish-dlx")?(,"dead-letter-exchange":"x")?\}"#;
+    let others = format!(
+        "configure [1-9] {policy}|down {session}|node-unreachable 2 1|tick|new-term|leader|delivered [1-9]|delivered 1-20"
+    );
     let matching = |pattern: &str| proptest::string::string_regex(pattern).expect("a regular expression");
     prop_oneof![4 => matching(&format!("{session} ({command})(; ({command}))?")), 1 => matching(&others)]
 }
@@ -215,17 +285,19 @@ proptest! {
     #[test]
     fn a_snapshot_of_a_store_and_the_rest_of_its_log_equal_the_whole_log(
         script in proptest::collection::vec((line(), proptest::bool::weighted(0.2)), 1..80),
+        steps in 1..20,
     ) {
         let (mut whole, mut restored) = (World::new(), World::new());
-        let end = ["node-down 1 1", "node-down 2 1", "wait 9000", "tick"].map(|line| (line.to_owned(), false));
-        for (line, is_snapshot) in [("new".to_owned(), false)].into_iter().chain(script).chain(end) {
+        let end = ["node-down 1 1", "node-down 2 1", "wait 9000"].into_iter().chain(["tick"; 20]);
+        let end = end.map(|line| (line.to_owned(), false));
+        for (line, is_snapshot) in [(format!("new expired-max={steps}"), false)].into_iter().chain(script).chain(end) {
             if is_snapshot {
                 restored.perform("snapshot");
             }
             prop_assert_eq!(whole.perform(&line), restored.perform(&line), "{}", line);
-            prop_assert_eq!(whole.machine.store.accounts(), restored.machine.store.accounts());
+            prop_assert_eq!(&whole.machine.store.accounts, &restored.machine.store.accounts);
         }
         prop_assert_eq!(whole.machine.snapshot(), restored.machine.snapshot());
-        prop_assert_eq!(whole.machine.store.sessions_len(), (0, 0), "all sessions expire");
+        prop_assert!(whole.machine.store.clients.is_empty() && whole.machine.store.routes.subscribers.is_empty(), "all sessions expire");
     }
 }

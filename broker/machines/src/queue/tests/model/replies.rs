@@ -69,7 +69,6 @@ impl Model {
             | Command::Read(_)
             | Command::EndHandover
             | Command::Call { .. }
-            | Command::Receipts(_)
             | Command::Room(_)
             | Command::Configure(_) => {
                 panic!("not a command of these tests' sessions")

@@ -148,8 +148,16 @@ impl<'a> OutgoingMessage<'a> {
     /// Whether sending the message to this queue would close a cycle: it was dead-lettered there before, and no
     /// consumer has rejected it since.
     pub(super) fn is_cycle(&self, queue: &str) -> bool {
-        let deaths = self.message.annotations.deaths.iter();
-        deaths.take_while(|death| death.reason != Reason::Rejected.name()).any(|death| death.queue == queue)
+        self.automatic_deaths().any(|death| death.queue == queue)
+    }
+
+    /// Whether it was dead-lettered anywhere before this time, and no consumer has rejected it since.
+    pub(super) fn has_died_before(&self) -> bool {
+        self.automatic_deaths().enumerate().any(|(nth, death)| nth > 0 || death.count > 1)
+    }
+
+    fn automatic_deaths(&self) -> impl Iterator<Item = &Death> {
+        self.message.annotations.deaths.iter().take_while(|death| death.reason != Reason::Rejected.name())
     }
 }
 

@@ -49,10 +49,11 @@ impl Routed {
     ) -> Option<Self> {
         let (letter, own) = machine.base().dead_letter(origin.id)?;
         let origin = Origin { group: origin.group | if own.is_at_least_once { Origin::RETRIED } else { 0 }, ..origin };
-        let has_died = matches!(queue.purpose, Purpose::Clients | Purpose::Ended);
+        let has_died = matches!(queue.purpose, Purpose::Clients | Purpose::Ended) || own.queue.is_some();
+        let name = own.queue.as_ref().unwrap_or(&queue.name);
         let by = |route: &Route| {
             let mut outgoing = match has_died {
-                true => OutgoingMessage::from_dead_letter(&queue.name, (letter, route), payload)?,
+                true => OutgoingMessage::from_dead_letter(name, (letter, route), payload)?,
                 false => OutgoingMessage::as_published(payload, queue.is_delay())?,
             };
             let published_to = outgoing.message.stored.exchange;
@@ -74,7 +75,14 @@ impl Routed {
                 arrival.routing_keys = &fallback_keys;
                 found = catalog.route(&queue.vhost, &exchange, &arrival);
             }
-            let open = found.iter().flatten().filter(|target| !(has_died && outgoing.is_cycle(&target.name)));
+            let is_own_store = |target: &Queue| target.purpose == Purpose::Store && target.group == queue.group;
+            // A store has given what it sends on to its own subscribers already.
+            found.iter_mut().for_each(|all| all.retain(|target| has_died || !is_own_store(target)));
+            let is_cycle = |target: &Queue| match is_own_store(target) {
+                true => outgoing.has_died_before(),
+                false => has_died && outgoing.is_cycle(&target.name),
+            };
+            let open = found.iter().flatten().filter(|target| !is_cycle(target));
             let open: Vec<GroupId> = open.map(|target| target.group).collect();
             let closes_cycle = found.as_ref().is_ok_and(|all| open.len() < all.len());
             let targets = match found {

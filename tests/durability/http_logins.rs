@@ -167,7 +167,7 @@ fn check_namesake(cluster: &Cluster, api: &Api, who: &str, password: &str) {
 }
 
 #[test]
-fn a_token_has_its_own_rights_and_its_shovel_outlives_it() {
+fn a_token_has_its_own_rights_and_its_shovel_ends_with_it() {
     let mut cluster = Cluster::prepare(&[]);
     let (_provider, key, conf) = provider(&cluster);
     let api = start_single(&mut cluster, &conf);
@@ -195,8 +195,7 @@ fn a_token_has_its_own_rights_and_its_shovel_outlives_it() {
     api.ok(&brief, "PUT parameters/shovel/%2F/s", &shovel("amqp://", "own"));
     api.await_text(GUEST, "warren/replays", "has expired");
     assert_eq!([&brief, &signed_in].map(|who| api.status(who, "GET whoami")), [401, 401]);
-    assert_eq!(api.status(GUEST, "DELETE shovels/vhost/%2F/s/restart"), 204);
-    api.await_shovelled("own");
+    api.await_text(GUEST, "shovels", "credential expired");
 
     let uri = format!("amqp://:{}@", key.sign(&claims("other", EVERYTHING)));
     api.ok(&bearer(&token), "PUT parameters/shovel/%2F/s", &shovel(&uri, "secret"));
@@ -213,6 +212,10 @@ struct Service {
     /// Questions about the queue `secret` wait while a test has this lock.
     stall: RwLock<()>,
     stalled: AtomicUsize,
+    /// The status of every answer, if it is above 200.
+    status: AtomicUsize,
+    /// The path and the query of each request.
+    asked: RwLock<Vec<String>>,
 }
 
 impl Service {
@@ -226,7 +229,8 @@ impl Service {
                 thread::spawn(move || {
                     let lines = BufReader::new(&socket).lines().map_while(Result::ok);
                     let answer = service.answer(&lines.take_while(|line| !line.is_empty()).collect::<String>());
-                    write!(socket, "HTTP/1.1 200 OK\r\nconnection: close\r\n\r\n{answer}")
+                    let status = service.status.load(Ordering::Relaxed).max(200);
+                    write!(socket, "HTTP/1.1 {status} -\r\nconnection: close\r\n\r\n{answer}")
                 });
             }
         });
@@ -237,6 +241,7 @@ impl Service {
     }
 
     fn answer(&self, request: &str) -> &'static str {
+        self.asked.write().expect("no panic").extend(request.split(' ').nth(1).map(str::to_owned));
         if request.contains("=secret") && self.stall.try_read().is_err() {
             self.stalled.fetch_add(1, Ordering::Relaxed);
             drop(self.stall.read());
@@ -293,16 +298,56 @@ fn a_services_user_signs_in_for_as_long_as_the_service_agrees() {
     cluster.finish();
 }
 
+/// The parameters are those that RabbitMQ 4.3 sends.
 #[test]
-fn a_service_is_told_the_client_id_of_an_mqtt_client() {
-    let mut cluster = Cluster::prepare(&[]);
-    start_single(&mut cluster, &(Arc::new(Service::default()).start() + "\nauth_cache.cache_ttl = 60000"));
-    let attempt = |id| {
-        let connect = mqtt::Connect { user: Some("device".into()), password: Some("p".into()), ..mqtt::clean(id) };
+fn a_service_is_told_the_virtual_host_and_the_client_id_of_an_mqtt_client() {
+    let (mut cluster, service) = (Cluster::prepare(&[]), Arc::new(Service::default()));
+    let cached = "\nauth_cache.cache_ttl = 60000\nauth_backends.2 = cache\nauth_cache.cached_backend = http";
+    start_single(&mut cluster, &(Arc::clone(&service).start() + cached));
+    let attempt = |user: &str, id| {
+        let connect = mqtt::Connect { user: Some(user.into()), password: Some("p".into()), ..mqtt::clean(id) };
         mqtt::Client::attempt(&cluster.mqtt_address(0), &connect)
     };
-    attempt("known").expect("it is allowed").subscribe("a/b", 1);
-    assert_eq!(attempt("other").err(), Some(Some(mqtt::Code::BAD_CREDENTIALS)));
+    attempt("device", "known").expect("it is allowed").subscribe("a/b", 1);
+    assert_eq!(attempt("device", "other").err(), Some(Some(mqtt::Code::BAD_CREDENTIALS)));
+    ["device", "local:device"].into_iter().for_each(|user| drop(attempt(user, "known")));
+    let asked = service.asked.read().expect("no panic").clone();
+    let logins = asked.iter().filter_map(|query| query.strip_prefix("/user?username=device&password=p&"));
+    let expected = ["vhost=%2F&client_id=known", "vhost=%2F&client_id=other", "vhost=local&client_id=known"];
+    assert_eq!(Vec::from_iter(logins), expected);
+    cluster.finish();
+}
+
+#[test]
+fn an_outage_of_a_service_pauses_its_subscribers_after_the_grace_and_a_no_ends_them() {
+    let (mut cluster, service) =
+        (Cluster::prepare(&[("WARREN_AUTH_OUTAGE_GRACE_MS", "0")]), Arc::new(Service::default()));
+    start_single(&mut cluster, &Arc::clone(&service).start());
+    let will = Some(mqtt::message("wills", 1, "will"));
+    let connect =
+        mqtt::Connect { user: Some("device".into()), password: Some("p".into()), will, ..mqtt::clean("known") };
+    let mut device = mqtt::Client::connect(&cluster.mqtt_address(0), &connect);
+    device.subscribe("news", 1);
+    let mut local = mqtt::Client::connect(&cluster.mqtt_address(0), &mqtt::clean("local"));
+    ["news", "wills"].into_iter().for_each(|topic| local.subscribe(topic, 1));
+
+    service.status.store(500, Ordering::Relaxed);
+    let mut number = 0;
+    await_some("the pause", PATIENCE, || {
+        number += 1;
+        local.publish(mqtt::message("news", 1, number.to_string()));
+        local.take();
+        // The message has reached the device's connection together with the other one.
+        (device.ping() + device.ping() == 0).then_some(()).ok_or_else(|| mqtt::text(&device.take()))
+    });
+    service.status.store(200, Ordering::Relaxed);
+    assert_eq!(mqtt::text(&device.take()), number.to_string());
+
+    service.status.store(403, Ordering::Relaxed);
+    assert_eq!(device.ended(), Some(mqtt::Code::NOT_AUTHORIZED));
+    let will = Some(mqtt::message("wills", 1, "last"));
+    drop(mqtt::Client::connect(&cluster.mqtt_address(0), &mqtt::Connect { will, ..mqtt::clean("known") }));
+    assert_eq!(mqtt::text(&local.take()), "last");
     cluster.finish();
 }
 

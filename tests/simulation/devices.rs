@@ -7,12 +7,14 @@
 //! 4. A will is published once if its connection ends abnormally, and never before its delay.
 //! 5. A subscription gets the last retained messages that were acknowledged, or later ones, even if they race with it
 //!    or a persistent session loses its connection meanwhile. In the end, all nodes retain the same.
-//! 6. After the faults, every device connects and gets new messages, and the queues of expired sessions are deleted.
+//! 6. After the faults, every device connects and gets new messages, and expired sessions are gone.
 //! 7. A backup has the sessions and the retained messages.
 //!
 //! A forced recovery of the cluster voids all that. When the operator has repaired it, new devices replace the old ones.
 
 use std::collections::BTreeMap;
+use warren_mqtt::names::STORE;
+use warren_mqtt::store::StoreQuery;
 
 use bytes::{Bytes, BytesMut};
 use warren_cluster::NodeId;
@@ -61,7 +63,7 @@ pub(crate) struct Coverage {
     resent_deliveries: u64,
     /// Retained messages that a subscription had to get.
     retained: u64,
-    /// Sessions whose queues had to be deleted.
+    /// Sessions that had to expire.
     expired_sessions: u64,
 }
 
@@ -442,8 +444,13 @@ impl World {
             let is_closed = |key: &&u64| devices.shared.connections.get(key).is_some_and(|it| !it.is_open);
             let session = process.sessions.keys().find(is_closed).map(|key| format!("connection {key} has not ended"));
             let catalog = process.catalog();
-            let expired = catalog.all_queues().find(|queue| queue.name.contains(&format!("{root}-Visitor")));
-            session.or_else(|| expired.map(|queue| format!("{} outlives its session", queue.name)))
+            let store =
+                catalog.store("/", STORE).and_then(|store| process.replicas().find(|(group, _)| *group == store.group));
+            let query = StoreQuery { prefix: format!("{root}-Visitor"), count: 1, ..StoreQuery::default() };
+            let page = store.map(|(_, replica)| query.read(replica.core().machine().expect())).unwrap_or_default();
+            session.or_else(|| {
+                page.sessions.first().map(|row| format!("the session of {} does not expire", row.client_id))
+            })
         })
     }
 

@@ -1,5 +1,6 @@
 //! Clients from outside the user table. Their backends are slow, refuse and fail, and their tokens expire, for as long as
-//! the other faults last. Each session is watched: it must do nothing without a grant or after its expiry.
+//! the other faults last. Each session is watched: it must do nothing without a grant or after its expiry, and
+//! keep no consumer without a lease.
 
 use std::cell::Cell;
 use std::collections::BTreeSet;
@@ -8,7 +9,7 @@ use std::sync::Arc;
 use warren_machines::auth::scopes::Scopes;
 use warren_machines::auth::{BackendKind, Denial, Principal, Question, Remote, Rights};
 use warren_machines::metadata::{Access, Change};
-use warren_session::session::{Completion, Drive as _, Effect, Phase, Protocol};
+use warren_session::session::{Completion, Drive as _, Effect, Phase, Protocol, Purpose};
 
 use crate::mutation::Mutation;
 use crate::random::Random;
@@ -37,6 +38,8 @@ pub(crate) struct Backends {
     /// Whether a queue may be read, and which ones may be declared. A request in progress outlives a revocation.
     may_read: bool,
     may_declare: BTreeSet<String>,
+    /// False from a review's no for a queue until the next yes.
+    may_consume: bool,
     /// Whether an exchange was granted at any time since the last check.
     may_write: bool,
     unconfirmed: u64,
@@ -56,6 +59,7 @@ impl Backends {
             expires_ms: None,
             granted: Vec::new(),
             may_read: false,
+            may_consume: true,
             may_declare: BTreeSet::new(),
             may_write: false,
             unconfirmed: 0,
@@ -86,7 +90,14 @@ impl Backends {
         while let Some(at) = self.calls.iter().position(|(due_ms, _)| *due_ms <= WALL_MS.get()) {
             let completion = match self.calls.remove(at).1 {
                 Effect::Ask(asking) => {
-                    let answer = self.decide(&asking.question);
+                    let mut answer = self.decide(&asking.question);
+                    let is_refused = asking.purpose == Purpose::Review && matches!(answer, Err(Denial::Refused(_)));
+                    if let Question::Queue(Access::Read, _) = asking.question {
+                        self.may_consume = !is_refused && (self.may_consume || answer.is_ok());
+                    }
+                    if is_refused && self.mutation == Some(Mutation::KeepsConsumers) {
+                        answer = Ok(());
+                    }
                     Completion::Ask(asking, answer, self.ttl_ms)
                 }
                 Effect::LogIn(_) => Completion::LogIn(self.log_in()),
@@ -158,6 +169,11 @@ impl Backends {
             let gauges = core.describe().channels.first().map(|channel| channel.gauges).unwrap_or_default();
             assert!(self.may_read || gauges.messages_unacknowledged == 0, "a delivery without a grant");
             assert!(self.may_write || gauges.messages_unconfirmed <= self.unconfirmed, "a publish without a grant");
+            let is_waiting = !self.calls.is_empty();
+            assert!(self.may_consume || is_waiting || gauges.consumers == 0, "a consumer has outlived its permission");
+            let latest_ms = core.session().now_ms() + self.ttl_ms.max(1_000);
+            let is_watched = is_waiting || core.next_tick_ms().is_some_and(|ms| ms <= latest_ms);
+            assert!(is_watched || gauges.consumers == 0, "a consumer sleeps through the end of its lease");
             self.unconfirmed = gauges.messages_unconfirmed;
             self.may_write = self.granted.iter().any(|granted| matches!(granted, Question::Exchange(Access::Write, _)));
         }

@@ -159,6 +159,12 @@ pub(crate) enum Mutation {
     RetainsNothing,
     /// A message keeps its retain flag on its way to the subscribers that were there before it.
     KeepsRetainFlag,
+    /// A store takes its filters for routed, although the metadata have not got them.
+    DropsFilters,
+    /// A store's repeats do not say that an earlier connection may have sent them.
+    HidesResends,
+    /// A consumer outlives the no of a review.
+    KeepsConsumers,
     /// Some acknowledgements requeue their messages.
     RequeuesAcked,
     /// Some rejected messages are dropped as if they were acknowledged.
@@ -191,7 +197,7 @@ pub(crate) enum Mutation {
     NeverCompares,
 }
 
-pub(crate) const ALL: [Mutation; 84] = [
+pub(crate) const ALL: [Mutation; 87] = [
     Mutation::NeverSyncs,
     Mutation::ForgetsVote,
     Mutation::ForgetsTail,
@@ -261,6 +267,9 @@ pub(crate) const ALL: [Mutation; 84] = [
     Mutation::HurriesWills,
     Mutation::RetainsNothing,
     Mutation::KeepsRetainFlag,
+    Mutation::DropsFilters,
+    Mutation::HidesResends,
+    Mutation::KeepsConsumers,
     Mutation::RequeuesAcked,
     Mutation::AcksRejected,
     Mutation::CommitsRollback,
@@ -310,7 +319,7 @@ impl Mutation {
             Self::SendsNoReceipts => 19,
             Self::ClosesEarly => 26,
             Self::JoinsEarly => 22,
-            Self::FailsOpen | Self::NeverRevokes | Self::ExtendsTokens | Self::LosesAnswers => {
+            Self::FailsOpen | Self::NeverRevokes | Self::ExtendsTokens | Self::LosesAnswers | Self::KeepsConsumers => {
                 crate::logins::FIRST_SEED
             }
             Self::RoutesNowhere
@@ -318,6 +327,8 @@ impl Mutation {
             | Self::IgnoresTakeover
             | Self::HurriesWills
             | Self::RetainsNothing
+            | Self::DropsFilters
+            | Self::HidesResends
             | Self::KeepsRetainFlag => crate::devices::FIRST_SEED,
             _ => 1,
         }
@@ -370,6 +381,9 @@ impl Mutation {
             (Self::ForgetsWish, metadata::Change::PlaceQueue { expected: Some(_), wish, .. }) => {
                 *wish = Default::default()
             }
+            (Self::DropsFilters, metadata::Change::ChangeFilters(filters)) if filters.exchange.is_some() => {
+                filters.added.pop();
+            }
             _ => return,
         }
         *command = Some(change.encode(request));
@@ -407,6 +421,7 @@ impl Mutation {
         for delivery in &mut events.deliveries {
             match self {
                 Self::SendsNoReceipts => delivery.is_early = false,
+                Self::HidesResends if delivery.consumer == warren_machines::base::COPIES => delivery.get_seq &= !4,
                 Self::IgnoresFence if delivery.is_early => events.recovery_epoch = u64::MAX,
                 // In these runs no client requeues, so a message without a failed delivery was marked by a handover.
                 Self::ForgetsLeased if delivery.failed == 0 => delivery.redelivered = false,

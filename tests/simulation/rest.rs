@@ -137,6 +137,9 @@ impl World {
                 if stats.offsets.is_some() || replica.queue().name == warren_mqtt::names::STORE || is_left {
                     stats.ready = 0;
                 }
+                if self.has_recovered && replica.queue().name == warren_mqtt::names::STORE {
+                    stats.unacked = 0;
+                }
                 let status = replica.core().status();
                 let leads = self.leader_of(group);
                 let top = self.commit_of(group);

@@ -15,7 +15,8 @@ use warren_model::types::{Table, Value};
 
 pub use self::caller::{Caller, Owner, UserKey};
 pub use self::principal::{
-    Access, BackendKind, BackendPair, Credentials, Denial, Password, Principal, Question, Remote, Rights,
+    Access, BackendKind, BackendPair, Credentials, Denial, Device, Password, Principal, Question, Remote, Rights,
+    key_word,
 };
 
 mod caller;

@@ -149,10 +149,10 @@ fn silence_ends_a_connection_after_one_and_a_half_keep_alives() {
 }
 
 #[test]
-fn an_operator_ends_a_connection_or_deletes_its_queue() {
+fn an_operator_ends_a_connection_or_deletes_a_queue_that_it_shares() {
     let stage = Stage::new();
-    let mut client = stage.subscriber(0, persistent("c"), "t", 1);
-    stage.ctl("delete_queue -p NAME mqtt-subscription-cqos1");
+    let mut client = stage.subscriber(0, persistent("c"), "$share/g/t", 1);
+    stage.ctl(&format!("delete_queue -p NAME {}", warren_mqtt::names::share_queue("g", "t")));
     assert!(client.ended().is_some_and(Code::is_error));
     let mut client = stage.connect(0, clean("d"));
     stage.ctl("close_all_user_connections NAME because");
@@ -162,10 +162,11 @@ fn an_operator_ends_a_connection_or_deletes_its_queue() {
 #[test]
 fn the_options_of_a_node_take_effect() {
     let mut cluster = Cluster::prepare(&[
-        ("WARREN_MQTT_DISCONNECT_ON_UNAUTHORIZED", "false"),
+        ("WARREN_MQTT_DISCONNECT_ON_UNAUTHORIZED", "true"),
         ("WARREN_MQTT_KEEP_ALIVE_MAX_S", "60"),
         ("WARREN_MQTT_RETAINED_MAX", "1"),
-        ("WARREN_MQTT_TOPICS", "exact"),
+        ("WARREN_MQTT_TOPICS", "plain"),
+        ("WARREN_MQTT_ABSENT_KEEPS_QOS0", "true"),
     ]);
     cluster.start_single();
     let ctl = |command: &str| cluster.ctl(0, &Vec::from_iter(command.split(' '))).expect("the command succeeds");
@@ -181,14 +182,17 @@ fn the_options_of_a_node_take_effect() {
     // The anonymous user is guest, and the port leads to the virtual host with the topic permission.
     let mut client = Client::connect(&address, &clean("c"));
     assert_eq!(client.granted.server_keep_alive_s, Some(60));
-    assert_eq!(client.subscribe_with("b", at(1), None), Code::NOT_AUTHORIZED);
-    assert_eq!(client.try_publish(message("b", 1, "")), Code::NOT_AUTHORIZED);
-    client.subscribe("a/+", 1);
-    client.publish(retained(message("a/b.c*%", 1, "m")));
-    assert_eq!(client.take().topic, "a/b.c*%");
+    let mut refused = Client::connect(&address, &persistent("away"));
+    refused.subscribe("a/next", 0);
+    refused.post(message("b", 1, ""));
+    assert_eq!(refused.ended(), Some(Code::NOT_AUTHORIZED));
+    client.subscribe("a/#", 1);
+    client.publish(retained(message("a/b.c", 1, "m")));
+    assert_eq!(client.take().topic, "a/b/c");
     assert_eq!(client.try_publish(retained(message("a/refused", 1, "m"))), Code::QUOTA_EXCEEDED);
     client.publish(message("a/next", 1, "m"));
     assert_eq!(client.take().topic, "a/next");
+    assert_eq!(Client::connect(&address, &persistent("away")).take().topic, "a/next");
     cluster.finish();
     assert_eq!(client.ended(), Some(Code::SHUTTING_DOWN));
 }

@@ -19,16 +19,9 @@ fn publishing_needs_write_and_subscribing_needs_the_queue_and_the_exchange() {
                 stage.connect(0, Connect { client_id: format!("{} {rights}", connect.client_id), ..connect });
             let code = client.subscribe_with("t", at(1), None);
             assert_eq!(code, if may_subscribe { Code(1) } else { Code::NOT_AUTHORIZED }, "{rights}");
-            if !may_subscribe {
-                client.ended();
-            }
         }
-        let mut publisher = stage.publisher();
-        let id = publisher.post(message("other", 1, ""));
-        match publisher.answer() {
-            Packet::PubAck(other, code) => assert!(may_publish && other == id && !code.is_error(), "{rights}"),
-            other => assert!(!may_publish && matches!(other, Packet::Disconnect(Code::NOT_AUTHORIZED, _)), "{other:?}"),
-        }
+        let code = stage.publisher().try_publish(message("other", 1, ""));
+        assert_eq!(code == Code::NOT_AUTHORIZED, !may_publish, "{rights}");
     }
 }
 
@@ -40,14 +33,11 @@ fn topic_permissions_see_the_routing_key_and_the_escaped_client_id() {
     own.publish(message("a/t", 1, "own"));
     expect(&mut own, &["own"]);
     for id in ["b", ".*", "a|b"] {
-        let mut other = stage.connect(0, clean(id));
-        other.post(message("a/t", 1, "foreign"));
-        assert_eq!(other.ended(), Some(Code::NOT_AUTHORIZED), "{id}");
+        assert_eq!(stage.connect(0, clean(id)).try_publish(message("a/t", 1, "foreign")), Code::NOT_AUTHORIZED, "{id}");
     }
     // Neither a retained message nor a will gets around the permission.
     let mut other = stage.connect(0, persistent("b"));
-    other.post(retained(message("a/t", 2, "foreign")));
-    assert_eq!(other.ended(), Some(Code::NOT_AUTHORIZED));
+    assert_eq!(other.try_publish(retained(message("a/t", 2, "foreign"))), Code::NOT_AUTHORIZED);
     assert_eq!(
         stage.refusal(Connect { will: Some(message("a/t", 0, "will")), ..clean("b") }),
         Some(Code::NOT_AUTHORIZED)
@@ -62,9 +52,11 @@ fn topic_permissions_see_the_routing_key_and_the_escaped_client_id() {
         let mut other = stage.connect(0, in_version(version, clean("b")));
         let filters = ["b/1", filter, "b/2"].map(|filter| (filter.to_owned(), at(1))).into();
         let answer = other.call(Packet::Subscribe { id: 1, subscription_id: None, filters });
-        assert_eq!(answer, Packet::SubAck(1, vec![Code(1), refused, refused]));
-        other.ended();
+        assert_eq!(answer, Packet::SubAck(1, vec![Code(1), refused, Code(1)]));
     }
+    // A dot in an id does not lead into another client's topics.
+    let mut dotted = stage.subscriber(0, clean("a.t"), "a.t/#", 1);
+    assert_eq!(dotted.subscribe_with("a/t/#", at(1), None), Code::NOT_AUTHORIZED);
 }
 
 #[test]
@@ -123,4 +115,75 @@ fn the_default_exchange_does_not_reach_an_inbox() {
     intruder.publish(1, "amq.topic", "t", &properties, b"routed");
     intruder.confirmed(1);
     expect(&mut subscriber, &["routed"]);
+}
+
+#[test]
+fn a_subscription_ends_with_its_permission_before_another_message_arrives() {
+    let (stage, other) = (Stage::new(), Stage::new());
+    let (vhost, user) = (&stage.account.name, &other.account.name);
+    stage.ctl(&format!("set_permissions -p NAME {user} '.*' '.*' '.*'"));
+    let mut publisher =
+        Client::connect(&address(1), &Connect { user: Some(format!("{vhost}:{user}")), ..stage.login(clean("p")) });
+    let narrowings = ["set_topic_permissions -p NAME NAME amq.topic '' '^open'", "clear_permissions -p NAME NAME"];
+    for (nth, narrowing) in narrowings.into_iter().enumerate() {
+        stage.ctl("clear_topic_permissions -p NAME NAME");
+        let kinds = [(clean("clean"), "t"), (persistent("persistent"), "t"), (clean("member"), "$share/g/t")];
+        let clients =
+            kinds.map(|(connect, filter)| stage.subscriber(nth, Connect { clean_start: true, ..connect }, filter, 1));
+        stage.ctl(narrowing);
+        publisher.publish(message("t", 1, "secret"));
+        for mut client in clients {
+            let told = client.try_read(PATIENCE);
+            assert!(matches!(told, Ok(Some(Packet::Disconnect(Code::NOT_AUTHORIZED, _)))), "{narrowing}: {told:?}");
+        }
+    }
+}
+
+#[test]
+fn a_deleted_users_will_is_not_published_even_after_a_delay() {
+    let stage = Stage::new();
+    let mut watcher = stage.subscriber(0, clean("watcher"), "wills", 1);
+    let connect = |user: &str, id: &str, will_delay_s| {
+        let will = Some(having(message("wills", 1, id), |will| will.will_delay_s = will_delay_s));
+        let user = Some(format!("{}:{user}", stage.account.name));
+        Client::connect(&address(1), &Connect { user, will, ..stage.login(persistent(id)) })
+    };
+    stage.ctl("add_user NAME.leaver secret");
+    stage.ctl("set_permissions -p NAME NAME.leaver '.*' '.*' '.*'");
+    let leaver = format!("{}.leaver", stage.account.name);
+    let mut connected = connect(&leaver, "connected", None);
+    drop(connect(&leaver, "absent", Some(8)));
+    stage.ctl("delete_user NAME.leaver");
+    connected.ended();
+    stage.await_session("absent", "connected has_will", Some("false false"));
+    drop(connect(&stage.account.name, "last", None));
+    expect(&mut watcher, &["last"]);
+}
+
+#[test]
+fn a_user_without_permissions_keeps_nobody_from_a_client_id() {
+    let (stage, other) = (Stage::new(), Stage::new());
+    let (vhost, user) = (&stage.account.name, &other.account.name);
+    stage.ctl("set_permissions -p NAME NAME '^$' '.*' '^$'");
+    stage.ctl(&format!("set_permissions -p NAME {user} '^$' '^$' '^$'"));
+    let squatter = Connect { user: Some(format!("{vhost}:{user}")), ..stage.login(persistent("device")) };
+    let mut squatter = Client::connect(&address(0), &squatter);
+    stage.connect(1, clean("device"));
+    assert_eq!(squatter.ended(), Some(Code::TAKEN_OVER));
+}
+
+#[test]
+fn no_dead_letter_and_no_binding_leads_past_topic_permissions() {
+    use warren_tests::amqp::method::ExchangeBind;
+    use warren_tests::amqp::wire::Table;
+
+    let stage = Stage::new();
+    stage.ctl(r"set_topic_permissions -p NAME NAME amq.topic '^own\.' '^own\.'");
+    for (key, is_allowed) in [(Some("valve"), false), (None, false), (Some("own.dead"), true)] {
+        let mut arguments = Table::from([("x-dead-letter-exchange", "amq.topic")]);
+        arguments.0.extend(key.map(|key| ("x-dead-letter-routing-key".to_owned(), key.into())));
+        assert_eq!(stage.amqp().try_call(1, &with("q", "classic", arguments)).is_ok(), is_allowed, "{key:?}");
+    }
+    let bind = ExchangeBind { destination: "amq.topic".into(), source: "amq.fanout".into(), ..Default::default() };
+    assert!(stage.amqp().try_call(1, &bind).is_err());
 }

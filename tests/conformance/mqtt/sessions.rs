@@ -54,7 +54,7 @@ fn a_session_expires_as_connect_or_disconnect_says() {
     let stage = Stage::new();
     let lasting = |expiry_s| asking(persistent("c"), |asked| asked.session_expiry_s = Some(expiry_s));
     let mut client = stage.subscriber(0, lasting(u32::MAX), "t", 1);
-    assert_eq!(client.granted.session_expiry_s, Some(86_400));
+    assert_eq!(client.granted.session_expiry_s, None);
     client.send(Packet::Disconnect(OK, Properties { session_expiry_s: Some(0), ..Properties::default() }));
     stage.await_session("c", "connected", None);
 

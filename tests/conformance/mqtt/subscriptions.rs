@@ -84,7 +84,7 @@ fn the_prefetch_limit_and_the_receive_maximum_bound_unacknowledged_messages() {
     let stage = Stage::new();
     let mut publisher = stage.publisher();
     for (connect, (receive_max, window)) in
-        sessions().into_iter().flat_map(|connect| [(connect.clone(), (None, 10)), (connect, (Some(2), 2))])
+        sessions().into_iter().flat_map(|connect| [(connect.clone(), (None, 20)), (connect, (Some(2), 2))])
     {
         let mut client = stage.subscriber(0, asking(connect, |asked| asked.receive_max = receive_max), "t", 1);
         (0..=window).for_each(|number| publisher.publish(message("t", 1, [number])));
@@ -209,4 +209,27 @@ fn each_of_many_filters_with_wildcards_matches_only_its_own_topics() {
     assert_eq!(client.call(Packet::Unsubscribe(1, vec!["t/+/38".to_owned()])), Packet::UnsubAck(1, vec![OK]));
     ["t/a/0", "t/a", "t/a/38", "t/a/39"].into_iter().for_each(|topic| publisher.publish(message(topic, 1, topic)));
     expect(&mut client, &["t/a/0", "t/a/39"]);
+}
+
+#[test]
+fn a_bridge_of_mosquitto_gets_the_retain_flag_and_not_its_own_messages() {
+    let stage = Stage::new();
+    for (version, connect) in [V31, V311].into_iter().zip(sessions()) {
+        let mut bridge = stage.subscriber(0, Connect { version, is_bridge: true, ..connect }, "site/+", 1);
+        bridge.publish(message("site/own", 1, "own"));
+        for payload in ["on", ""] {
+            stage.publisher().publish(retained(message("site/alarm", 1, payload)));
+            assert_eq!(Publish { id: 0, ..bridge.take() }, retained(message("site/alarm", 1, payload)));
+        }
+    }
+}
+
+#[test]
+fn topics_with_dots_arrive_as_they_were_sent() {
+    let stage = Stage::new();
+    for connect in sessions() {
+        let mut client = stage.subscriber(0, connect, "air/+", 1);
+        client.publish(message("air/pm2.5*%", 1, ""));
+        assert_eq!(client.take().topic, "air/pm2.5*%");
+    }
 }

@@ -105,6 +105,7 @@ impl Device {
         });
         let receive_max = *shared.random.pick(&[None, None, Some(1), Some(3)]);
         let connect = Connect {
+            is_bridge: false,
             version,
             clean_start,
             keep_alive_s,
@@ -321,8 +322,9 @@ impl Device {
         if publish.retain && is_later && self.subscribes == 1 && self.role == Role::Subscriber {
             return Err(format!("message {number} was published after the SUBACK, and arrives as a retained one"));
         }
-        // A lookup that waits behind an earlier connection's skips what is replaced meanwhile.
-        if message.retain && !publish.retain && !shared.connections[&key].clean_start {
+        // A persistent session's lookup goes on as the client has room, and skips what is replaced meanwhile.
+        let is_clean = shared.connections[&key].clean_start && shared.connections[&key].expiry_s == 0;
+        if message.retain && !publish.retain && !is_clean {
             shared.connection(key).awaited.retain(|topic, least| *topic != publish.topic || *least >= number);
         }
         let known = (publish.qos == Qos::ExactlyOnce).then(|| self.unreleased.insert(publish.id, number));
@@ -352,7 +354,7 @@ impl Device {
                     }
                 }
             }
-            None if connection.clean_start && connection.awaited.contains_key(&publish.topic) => {
+            None if is_clean && connection.awaited.contains_key(&publish.topic) => {
                 return Err(format!("message {number} comes before the retained message of {}", publish.topic));
             }
             None => {

@@ -50,7 +50,7 @@ impl Caller {
 #[serde(untagged)]
 pub enum Owner {
     Local(UserName),
-    /// It has no password, and no expiry: a bridge outlives the token with which it was set.
+    /// It has no password. A bridge ends with the token with which it was set.
     External(Box<Principal>),
 }
 
@@ -59,7 +59,7 @@ impl Owner {
         if principal.is_only_local() {
             return Self::Local(principal.name.clone());
         }
-        let mut kept = Principal { expires_ms: None, ..principal.clone() };
+        let mut kept = principal.clone();
         if let Rights::Remote(remote) = &mut kept.rights {
             remote.password = None;
         }
@@ -90,7 +90,7 @@ mod tests {
         };
         let stored = |principal| serde_json::to_string(&Owner::of(&principal)).expect("JSON");
         let read = serde_json::from_str::<Owner>(&stored(with(Some(Password(b"hush".into())), Some(1))));
-        assert_eq!(read.expect("it was written").principal(), with(None, None));
+        assert_eq!(read.expect("it was written").principal(), with(None, Some(1)));
         assert_eq!(stored(local), r#""ann""#);
     }
 }

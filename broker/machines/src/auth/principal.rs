@@ -108,7 +108,7 @@ pub struct Remote {
 }
 
 /// The kinds of access that operations ask for.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum Access {
     /// Creating or deleting a queue or exchange.
     Configure,
@@ -129,7 +129,7 @@ impl fmt::Display for Access {
 }
 
 /// What a permission is needed for, within a virtual host. The default exchange is called `amq.default`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Question<S = String> {
     /// Entering the virtual host from this address.
     Vhost(IpAddr),
@@ -205,6 +205,22 @@ pub struct Credentials {
     pub password: Option<Password>,
     /// The client uses the HTTP API, which may have backends of its own.
     pub is_http: bool,
-    /// Only the clients of some protocols have one.
-    pub client_id: Option<ClientId>,
+    /// Only for the clients of some protocols.
+    pub device: Option<Box<Device>>,
+}
+
+/// What a client with an id has said of itself before its login.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct Device {
+    pub client_id: ClientId,
+    pub vhost: String,
+    /// Whether its routing keys have escapes for the dots within a name: see [`key_word`].
+    pub escapes: bool,
+}
+
+/// What a name stands for where a permission has a variable for it in a routing key. `None` for a name with a wildcard, which
+/// would allow a binding key that covers all other names.
+pub fn key_word(name: &str, escapes: bool) -> Option<String> {
+    let word = || if escapes { name.replace('%', "%25").replace('.', "%2E") } else { name.to_owned() };
+    (!name.contains(['*', '#'])).then(word)
 }

@@ -1,7 +1,7 @@
 //! The permissions in a token: `configure`, `write` or `read`, then `:VHOST/NAME` or `:VHOST/EXCHANGE/KEY`.
 //!
 //! In each part `*` matches anything, and the rest is decoded as in a URL's query. `{vhost}` and `{CLAIM}` are filled in
-//! after parsing, so their values are never patterns. Matching does not backtrack.
+//! after parsing, so their values are never patterns, and in a key no wildcards either. Matching does not backtrack.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Access, Question};
+use super::{Access, Question, key_word};
 use warren_model::name::{percent_decode, percent_encode};
 
 /// For a part, before and after its claims are filled in: the longest name with each byte percent-encoded.
@@ -28,6 +28,8 @@ pub struct Scope {
     name: Pattern,
     /// Without it, the scope allows no routing key of a topic exchange.
     key: Option<Pattern>,
+    /// The same with [escapes](key_word) in its claims, if that is another pattern.
+    escaped_key: Option<Pattern>,
 }
 
 /// The literals before, between and after the wildcards.
@@ -79,7 +81,14 @@ impl Scopes {
                 Question::Vhost(_) => true,
                 Question::Queue(access, name) | Question::Exchange(access, name) => covers(access, name),
                 Question::Topic(access, exchange, key) => {
-                    scope.key.as_ref().is_some_and(|keys| covers(access, exchange) && keys.matches(key, vhost))
+                    let matches = |keys: &Pattern, escapes| match keys.0.iter().any(|literal| literal.0.len() > 1) {
+                        true => key_word(vhost, escapes).is_some_and(|word| keys.matches(key, &word)),
+                        false => keys.matches(key, ""),
+                    };
+                    let escaped = scope.escaped_key.as_ref().or(scope.key.as_ref()).filter(|_| key.contains('%'));
+                    covers(access, exchange)
+                        && (scope.key.iter().any(|keys| matches(keys, false))
+                            || escaped.is_some_and(|it| matches(it, true)))
                 }
             };
             is_covered && scope.vhost.matches(vhost, vhost)
@@ -97,13 +106,18 @@ impl Scope {
             Some(("read", parts)) => (Access::Read, parts),
             _ => return Err("it is none of configure:, write:, read: and tag:".into()),
         };
-        let mut parts = parts.split('/').map(|part| Pattern::parse(part, claim));
-        match (parts.next(), parts.next(), parts.next(), parts.next()) {
+        let name = |text| Pattern::parse(text, &|name| claim(name).map(str::to_owned));
+        let keys = |text, escapes| Pattern::parse(text, &|name| key_word(claim(name)?, escapes));
+        let mut parts = parts.split('/');
+        match (parts.next().map(name), parts.next().map(name), parts.next(), parts.next()) {
             (Some(Ok(vhost)), ..) if vhost.to_string().is_empty() => {
                 Err("it names no virtual host; / is written %2F".into())
             }
-            (Some(vhost), Some(name), key, None) => {
-                Ok(Self { access, vhost: vhost?, name: name?, key: key.transpose()? })
+            (Some(vhost), Some(name), text, None) => {
+                let key = text.map(|text| keys(text, false)).transpose()?;
+                let escaped_key =
+                    text.and_then(|text| keys(text, true).ok()).filter(|escaped| key.as_ref() != Some(escaped));
+                Ok(Self { access, vhost: vhost?, name: name?, key, escaped_key })
             }
             _ => Err("it needs VHOST/NAME or VHOST/EXCHANGE/KEY; a / within a name is written %2F".into()),
         }
@@ -116,7 +130,7 @@ impl Scope {
 }
 
 impl Pattern {
-    fn parse<'a>(text: &str, claim: &dyn Fn(&str) -> Option<&'a str>) -> Result<Self, String> {
+    fn parse(text: &str, claim: &dyn Fn(&str) -> Option<String>) -> Result<Self, String> {
         let decode = |text: &str| percent_decode(&text.replace('+', " ")).ok_or("its percent-encoding is invalid");
         let mut room = PATTERN_BYTES_MAX.checked_sub(text.len()).ok_or("it is too long")?;
         let mut literals = Vec::new();
@@ -132,9 +146,10 @@ impl Pattern {
                 }
                 // With an empty claim, `{team}*` would match everything.
                 let value = claim(name).filter(|value| !value.is_empty());
-                let value = value.ok_or_else(|| format!("the token has no text in the claim {name:?}"))?;
+                let value = value
+                    .ok_or_else(|| format!("the token has no text in the claim {name:?}, or a wildcard in a key"))?;
                 room = room.checked_sub(value.len()).ok_or("it is too long with its claims")?;
-                current += value;
+                current += &value;
             }
             texts.push(current + &decode(rest)?);
             literals.push(Literal(texts));
@@ -232,9 +247,16 @@ mod tests {
     }
 
     #[test]
+    fn a_variable_in_a_key_is_one_word_with_or_without_escapes() {
+        let scopes = Scopes::parse(["read:*/x/{vhost}.{sub}.*"], |_| Some("a.b"));
+        let allows = |vhost, key| scopes.allows(vhost, Question::Topic(Read, "x", key));
+        assert!(allows("v", "v.a.b.c") && allows("v", "v.a%2Eb.c") && !allows("v", "v.a.c") && !allows("*", "*.a.b.c"));
+    }
+
+    #[test]
     fn a_malformed_scope_allows_nothing() {
         let (long, grown) = (format!("read:*/{}", "*".repeat(766)), format!("read:*/{}", "{sub}".repeat(100)));
-        let short = "read read:* Read:*/* read://* read:*/*/*/* read:*/%zz read:*/%ff read:*/*{sub read:*/{no}* read:*/{empty}*";
+        let short = "read read:* Read:*/* read://* read:*/*/*/* read:*/%zz read:*/%ff read:*/*{sub read:*/{no}* read:*/{empty}* read:*/x/a.{star}";
         for scope in short.split(' ').chain([&*long, &grown]) {
             assert!(Scope::parse(scope, &claim).is_err(), "{scope}");
         }
@@ -251,7 +273,7 @@ mod tests {
     proptest! {
         #[test]
         fn matching_agrees_with_backtracking(pattern in "[aä**]{0,6}", text in "[aä]{0,5}") {
-            let parsed = Pattern::parse(&pattern, &claim).expect("it is well-formed");
+            let parsed = Pattern::parse(&pattern, &|_| None).expect("it is well-formed");
             prop_assert_eq!(parsed.matches(&text, "v"), backtracks(pattern.as_bytes(), text.as_bytes()));
         }
     }

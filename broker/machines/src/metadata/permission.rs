@@ -8,6 +8,7 @@ use warren_model::pattern::{self, Pattern};
 
 use super::refusal::Refusal;
 pub use crate::auth::Access;
+use crate::auth::{Device, key_word};
 
 const CLIENT_ID: &str = "{client_id}";
 
@@ -85,17 +86,17 @@ impl TopicPermission {
     /// Compiles the write and read expressions, in which `{username}` and `{vhost}` stand for the user's and the vhost's
     /// name. Accepts invalid ones; [`TopicPermission::check`] reports them.
     pub fn new(user: &str, vhost: &str, write: &str, read: &str) -> Self {
-        // AMQP clients have no `client_id`, so that variable is not expanded.
-        Self::filled(user, vhost, CLIENT_ID, [write, read])
+        Self::filled(user, vhost, None, [write, read])
     }
 
-    /// `client_id` is a regular expression.
-    fn filled(user: &str, vhost: &str, client_id: &str, texts: [&str; 2]) -> Self {
+    /// Without a device, `{client_id}` is not expanded.
+    fn filled(user: &str, vhost: &str, device: Option<&Device>, texts: [&str; 2]) -> Self {
+        let escapes = device.is_some_and(|device| device.escapes);
+        let word = |name| key_word(name, escapes).map_or_else(|| "(?!)".into(), |word| pattern::escape(&word));
+        let client_id = device.map_or_else(|| CLIENT_ID.into(), |device| word(&device.client_id));
         let [write, read] = texts.map(|text| {
-            let fill = |part: &str| {
-                part.replace("{username}", &pattern::escape(user)).replace("{vhost}", &pattern::escape(vhost))
-            };
-            let filled = text.split(CLIENT_ID).map(fill).collect::<Vec<_>>().join(client_id);
+            let fill = |part: &str| part.replace("{username}", &word(user)).replace("{vhost}", &word(vhost));
+            let filled = text.split(CLIENT_ID).map(fill).collect::<Vec<_>>().join(&client_id);
             Expression { text: text.to_owned(), ..Expression::new(&filled) }
         });
         Self { write, read }
@@ -134,15 +135,17 @@ impl TopicPermissions {
         permission.is_none_or(|permission| permission.allows(access, routing_key))
     }
 
-    /// The permissions of the user's client with this id; `None` if they do not depend on the id.
-    pub fn of_client(&self, user: &str, vhost: &str, client_id: &str) -> Option<Self> {
+    /// The permissions of one of the user's devices; `None` if they are those of any client.
+    pub fn of_client(&self, user: &str, vhost: &str, device: &Device) -> Option<Self> {
         fn texts(permission: &TopicPermission) -> [&str; 2] {
             [&permission.write.text, &permission.read.text]
         }
-        // An id with a wildcard matches nothing, or it would allow a binding key that covers all other clients.
-        let id = if client_id.contains(['*', '#']) { "(?!)".into() } else { pattern::escape(client_id) };
-        let fill = |known| TopicPermission::filled(user, vhost, &id, texts(known));
-        let has_variable = self.0.values().flat_map(texts).any(|text| text.contains(CLIENT_ID));
+        let fill = |known| TopicPermission::filled(user, vhost, Some(device), texts(known));
+        let differs = |name| key_word(name, device.escapes) != key_word(name, false);
+        let variables = [(CLIENT_ID, true), ("{username}", differs(user)), ("{vhost}", differs(vhost))];
+        let has_variable = variables
+            .iter()
+            .any(|(name, differs)| *differs && self.0.values().flat_map(texts).any(|text| text.contains(name)));
         has_variable.then(|| Self(self.0.iter().map(|(exchange, known)| (exchange.clone(), fill(known))).collect()))
     }
 

@@ -1,15 +1,13 @@
 //! The chain of backends that checks logins, and answers the questions about permissions that need a server.
 //!
-//! The first backend that accepts a login decides. One that refuses or fails passes the login on to the next one, and
-//! so does a server that takes longer than [`PATIENCE`], which may still accept it meanwhile.
+//! The first backend that accepts a login decides. One that refuses or fails passes the login on to the next one. One
+//! that is slow does not, or a user whom two backends know could get the rights of either.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use futures_util::StreamExt as _;
 use futures_util::future::BoxFuture;
-use futures_util::stream::FuturesUnordered;
 use warren_machines::auth::BackendKind::{Internal, OAuth2};
 use warren_machines::auth::{BackendKind, BackendPair, Credentials, Denial, Principal, Question, Rights, is_token};
 use warren_machines::metadata::{Catalog, View};
@@ -23,8 +21,8 @@ mod names;
 #[cfg(test)]
 mod tests;
 
-/// How long a backend can hold up a client that can do without it.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(1);
+/// The default for [`Logins::grace_ms`].
+const GRACE_MS: u64 = 3_600_000;
 
 /// A backend other than the user table. Its [`Gate`] bounds, shares, caches and counts the calls, and runs them on a
 /// thread that serves no client. A call is dropped when its time is up.
@@ -93,12 +91,14 @@ pub struct Logins {
     pub http_chain: Vec<BackendPair>,
     pub gates: BTreeMap<BackendKind, Arc<Gate>>,
     pub passwords: Arc<Passwords>,
+    /// For how long sessions go on with what a server has allowed, while it gives no answer.
+    pub grace_ms: u64,
 }
 
 impl Default for Logins {
     fn default() -> Self {
         let chain = vec![Internal.into()];
-        Self { http_chain: chain.clone(), chain, gates: BTreeMap::new(), passwords: Arc::default() }
+        Self { http_chain: chain.clone(), chain, gates: BTreeMap::new(), passwords: Arc::default(), grace_ms: GRACE_MS }
     }
 }
 
@@ -132,22 +132,15 @@ impl Logins {
             chain.retain(|pair| pair.authn != Internal || has_password || !is_token);
             chain.sort_by_key(|pair| pair.authn == Internal);
         }
-        let (trace, mut chain) = (&Trace::default(), chain.into_iter());
-        let (mut running, mut reasons) = (FuturesUnordered::new(), Vec::new());
-        loop {
-            let next = chain.next();
-            running.extend(next.map(|pair| self.try_pair(view, pair, credentials, trace)));
-            // A local password goes to no server just because its hash is slow, nor a token because its key is new.
-            let may_overtake = next.is_some_and(|pair| pair != Internal.into() && pair.authn != OAuth2);
-            let patience = if may_overtake { PATIENCE } else { Duration::MAX };
-            match tokio::time::timeout(patience, running.next()).await {
-                Ok(Some(Ok(principal))) => return Ok(principal),
-                Ok(Some(Err((_, denial)))) if is_alone => return Err(denial.to_string()),
-                Ok(Some(Err((backend, denial)))) => reasons.push(format!("{}: {denial}", backend.name())),
-                Ok(None) => return Err(reasons.join("; ")),
-                Err(_) => {}
+        let mut reasons = Vec::new();
+        for pair in chain {
+            match self.try_pair(view, pair, credentials, &Trace::default()).await {
+                Ok(principal) => return Ok(principal),
+                Err((_, denial)) if is_alone => return Err(denial.to_string()),
+                Err((backend, denial)) => reasons.push(format!("{}: {denial}", backend.name())),
             }
         }
+        Err(reasons.join("; "))
     }
 
     /// Tries one entry of the chain. The error names the backend that has not accepted the credentials.
@@ -221,6 +214,18 @@ impl Logins {
         question: Question<&str>,
         trace: &Trace,
     ) -> Result<(), Denial> {
+        self.inquire(view, principal, (vhost, question), false, trace).await
+    }
+
+    /// The same. A review waits for as long as it takes until the backend has time for it.
+    pub(crate) async fn inquire(
+        &self,
+        view: &View,
+        principal: &Principal,
+        (vhost, question): (&str, Question<&str>),
+        is_review: bool,
+        trace: &Trace,
+    ) -> Result<(), Denial> {
         let decided = principal.decide(&view.catalog(), vhost, question);
         match (decided, &principal.rights) {
             (Some(true), _) => Ok(()),
@@ -232,7 +237,7 @@ impl Logins {
                     vhost: vhost.to_owned(),
                     question: question.map(ToString::to_string),
                 };
-                self.gate(remote.backend)?.ask(inquiry, trace).await
+                self.gate(remote.backend)?.ask(inquiry, is_review, trace).await
             }
             _ => Err(Denial::Refused("no permission matches".into())),
         }

@@ -20,7 +20,7 @@
 //! | channels | `open_channel` `request` `check` `close_channel` `drop_channel` |
 //! | publishing | `is_alarmed` `block` `announce` `publish` `take_confirms` |
 //! | consuming | `consume` `consume_replies` `grant` `detach` `deliver` `next_tag` `count_untaken` `is_untaken_full` `settle` |
-//! | a protocol's own machines | `identify_client` `inbox` `call` `publish_to` `limited_queues` `count_deliveries` |
+//! | a protocol's own machines | `identify_client` `inbox` `call` `forward` `limited_queues` `count_deliveries` |
 //! | a shell, also a simulated one | `new` `id` `on_event` `complete` `on_tick` `on_lost` `set_alarms` `take_effects` `output` `on_written` `wants_input` `hold` `decide_reading` `end_turn` `has_logged_in` `is_drained` `is_over` `work` `unsettled_bytes` `expect_tls` `on_tls_established` `has_input_left` `is_output_filling` `is_node_busy` `watches_for_hang_up` `password` `on_dialed` `refuse_open` |
 //!
 //! Arguments and properties have the types of [`warren_model::types`].
@@ -52,7 +52,7 @@ pub use self::confirm::Confirm;
 use self::consume::Consumer;
 use self::counts::{ConnectionCounts, CountedConnection};
 pub use self::events::{Completion, Event};
-pub use self::grants::Asking;
+pub use self::grants::{Asking, Purpose};
 use self::history::HistoryReads;
 pub use self::ledger::Parcel;
 pub use self::life::{End, Phase};
@@ -100,6 +100,7 @@ mod queues;
 mod renewal;
 pub mod replies;
 mod request;
+mod review;
 mod routes;
 mod settle;
 mod stream;

@@ -24,7 +24,7 @@ fn credentials(request: &Request) -> Result<Credentials, Failure> {
         user: request.name("user").to_owned(),
         password,
         is_http: request.is_set("http"),
-        client_id: None,
+        device: None,
     })
 }
 

@@ -105,7 +105,7 @@ impl Api {
 }
 
 pub(super) fn credentials(peer: IpAddr, user: &str, secret: &str) -> Credentials {
-    Credentials { peer, user: user.to_owned(), password: Some(Password(secret.into())), is_http: true, client_id: None }
+    Credentials { peer, user: user.to_owned(), password: Some(Password(secret.into())), is_http: true, device: None }
 }
 
 /// 401: the credentials are not valid. The console ends its sign-in when it gets this.

@@ -356,7 +356,7 @@ impl Channel {
             Event::ConfirmsDue(_) => self.write_confirms(client),
             Event::Answered(_, result) => self.on_answer(client, result)?,
             Event::Returned(_, message) => self.return_to_publisher(client, &message),
-            Event::ConsumerEnded(_, _, tag, timeout) => self.on_consumer_ended(client, &tag, timeout)?,
+            Event::ConsumerEnded(_, _, tag, error) => self.on_consumer_ended(client, &tag, error)?,
             // No consumer of this protocol has link credit.
             _ => {}
         }

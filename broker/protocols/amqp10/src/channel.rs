@@ -208,9 +208,9 @@ impl Channel {
             Event::Active(_, consumer, is_active) => self.update(client, consumer, |link| link.on_active(is_active)),
             Event::TimedOut(_, tags) => self.on_timed_out(client, tags),
             Event::Deliver(_, Parcel::Reply(reply)) => self.on_reply(client, reply)?,
-            Event::ConsumerEnded(_, consumer, _, timeout) => {
+            Event::ConsumerEnded(_, consumer, _, error) => {
                 if let Some(&handle) = self.consumers.get(&consumer) {
-                    self.detach(client, handle, &timeout.map_or_else(queue_deleted, Fault::from));
+                    self.detach(client, handle, &error.map_or_else(queue_deleted, Fault::from));
                 }
             }
             _ => {}

@@ -114,6 +114,8 @@ pub enum Packet {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Connect {
     pub version: Version,
+    /// The client is a bridge of mosquitto, which says so in the protocol level.
+    pub is_bridge: bool,
     pub clean_start: bool,
     pub keep_alive_s: u16,
     /// Request Problem Information and Request Response Information are checked and dropped.
@@ -149,6 +151,9 @@ impl Publish {
         encode::publish(self, version, out);
     }
 }
+
+/// See [`Connect::is_bridge`].
+const BRIDGE_FLAG: u8 = 0x80;
 
 /// The options of a subscription, as the byte in SUBSCRIBE.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]

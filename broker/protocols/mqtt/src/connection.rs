@@ -79,6 +79,8 @@ enum State {
 struct Client {
     version: Version,
     id: ClientId,
+    /// See [`crate::codec::Connect::is_bridge`].
+    is_bridge: bool,
     clean_start: bool,
     keep_alive_s: u16,
     expiry_s: u32,
@@ -301,7 +303,7 @@ impl Connection {
                     self.state = State::Ended;
                 }
                 self.session.pause_input(false);
-                self.check_will();
+                self.review_will();
                 self.end_deliveries();
                 (self.job, self.publishes, self.subscriptions, self.is_announced, self.unfinished) = Default::default();
             }
@@ -314,6 +316,10 @@ impl Connection {
                 self.channel = result.and_then(|()| self.session.open_channel(1, true)).map_err(fault)?
             }
             (Event::Answered(_, result), _) => self.on_answered(result.map(drop))?,
+            (Event::Review, _) => {
+                self.review_will();
+                self.review_subscriptions().map_err(fault)?;
+            }
             (Event::Decided, _) => self.on_arrived(Awaits::Decision)?,
             (Event::Replied(_, number, result), _) => match (number, call::read_reply((*result).map_err(fault)?)?) {
                 (LOOKUP, Answer::Found(found)) => {
@@ -332,6 +338,9 @@ impl Connection {
                 Some(answer) if answer == Status::Ousted.into() => return Err(taken_over()),
                 _ => {}
             },
+            (Event::ConsumerEnded(.., Some(refusal)), _) if refusal.reason == Reason::AccessRefused => {
+                return Err(fault(refusal));
+            }
             (Event::ConsumerEnded(..), _) => {
                 return Err(Fault::new(
                     Code::ADMINISTRATIVE_ACTION,

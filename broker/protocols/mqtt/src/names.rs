@@ -1,6 +1,7 @@
 //! The names and the bounds that connections, machines and operators' verbs agree on.
 
 use sha2::{Digest as _, Sha256};
+use warren_machines::auth::Principal;
 use warren_model::mqtt::Qos;
 use warren_model::name::ClientId;
 
@@ -8,7 +9,7 @@ use warren_model::name::ClientId;
 pub const STORE: &str = "amq.mqtt.store";
 pub const INBOX: &str = "amq.mqtt.inbox";
 
-/// How many publishes with QoS 1 or 2 a client may have unfinished.
+/// How many publishes with QoS 1 or 2 an MQTT 5 client may have unfinished.
 pub const RECEIVE_MAX: u16 = 1_024;
 
 /// The packet ids up to this one are for the deliveries of a persistent session's backlog, and the others are its connection's.
@@ -44,9 +45,11 @@ pub fn share_queue(share: &str, binding_key: &str) -> String {
     format!("mqtt-share-{}-{}", fitted(share, 200), digest(binding_key))
 }
 
-/// What the store keeps of a session's user.
-pub fn user_digest(name: &str) -> u64 {
-    Sha256::digest(name)[..8].iter().fold(0, |number, byte| number << 8 | u64::from(*byte))
+/// What the store keeps of a session's user. It differs for a namesake in another backend.
+pub fn user_digest(user: &Principal) -> u64 {
+    Sha256::digest(format!("{} {}", user.realm().name(), user.name))[..8]
+        .iter()
+        .fold(0, |number, byte| number << 8 | u64::from(*byte))
 }
 
 /// The name itself if it can be part of a queue's name, or else its beginning and its digest.

@@ -129,6 +129,8 @@ struct Client {
     last_forward: u64,
     /// See [`mqtt::Connect::user`].
     user: u64,
+    /// See [`mqtt::Connect::is_powerless`].
+    is_powerless: bool,
     /// Whether the owner has found a session.
     was_present: bool,
     /// Whether the owner was refused a publish that [is repeated](mqtt::Forward::is_repeated).
@@ -167,7 +169,10 @@ impl Client {
     /// Whether its user would lose nothing if another one took it.
     fn is_vacant(&self) -> bool {
         let keeps_nothing = self.holds.is_empty() && self.backlog.as_ref().is_none_or(|backlog| backlog.is_empty());
-        self.owner.is_none() && self.will.is_none() && keeps_nothing && self.unreleased.is_empty()
+        (self.owner.is_none() || self.is_powerless)
+            && self.will.is_none()
+            && keeps_nothing
+            && self.unreleased.is_empty()
     }
 
     fn subscriptions(&self) -> impl Iterator<Item = mqtt::Filter> {
@@ -356,6 +361,13 @@ impl Messages {
                     return Performed::Failed(Status::Busy);
                 }
             }
+            Request::CancelWill(mqtt::CancelWill { client_id, number }) => {
+                let id = ClientId::from(client_id.as_str());
+                if let Some(mut client) = store.take(&id) {
+                    self.cancel_will(client.will.take_if(|will| will.message == *number));
+                    store.put(id, client);
+                }
+            }
             Request::Checked(checked) => store.give_up_orphans(checked),
             Request::Routed(upto) => store.routes.on_routed(*upto, out),
             Request::Reroute(reroute) => store.routes.reroute(reroute),
@@ -493,10 +505,12 @@ impl Messages {
             owner: Some(session),
             expiry_s: connect.expiry_s,
             backlog: client.backlog.or_else(|| (was_present || connect.expiry_s > 0).then(Box::default)),
-            will: will.map(|will| self.keep_will(will, connect.will_delay_s)),
+            will: will
+                .map(|will| self.keep_will(will, connect.will_delay_s, connect.will_lease.clone().unwrap_or_default())),
             // With a number, it is told when the messages of earlier owners have arrived.
             last_forward: store.forwards.contains_key(&id).into(),
             user: connect.user,
+            is_powerless: connect.is_powerless,
             was_present,
             is_refused: false,
             ..client

@@ -121,7 +121,12 @@ impl request::Kind {
     pub fn is_system(&self) -> bool {
         matches!(
             self,
-            Self::QueuesDeleted(_) | Self::Checked(_) | Self::Rewrite(_) | Self::Routed(_) | Self::Reroute(_)
+            Self::QueuesDeleted(_)
+                | Self::CancelWill(_)
+                | Self::Checked(_)
+                | Self::Rewrite(_)
+                | Self::Routed(_)
+                | Self::Reroute(_)
         )
     }
 

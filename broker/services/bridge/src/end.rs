@@ -97,7 +97,7 @@ impl<'a> Dial<'a> {
         check(&uri.user)?;
         let (shared, password) = (&self.context.shared, Some(Password(uri.password.clone().into_bytes())));
         let credentials =
-            Credentials { peer: LOOPBACK, user: uri.user.clone(), password, is_http: false, client_id: None };
+            Credentials { peer: LOOPBACK, user: uri.user.clone(), password, is_http: false, device: None };
         let principal = shared.limits.logins.log_in(shared.metadata.view(), &credentials).await.map_err(|reason| {
             tracing::info!(bridge = self.name, %reason, "the login of a bridge was refused");
             Error::of_peer(ReplyCode::AccessRefused.code(), "ACCESS_REFUSED - Login was refused")

@@ -32,13 +32,15 @@ impl Service {
         let url = url.reveal();
         let sent = match self.options.method {
             Method::Get => self.client.get(url, fields).await,
-            Method::Post => self.client.post(url, fields).await,
+            Method::Post => self.client.post(url, None, fields).await,
         };
         let (status, body) = sent.map_err(Denial::Failed)?;
         let url = web::shown(&url.parse().unwrap_or_default());
         // An error page may repeat the request with its password, so it is not quoted.
         let unusable = |what: String| Err(Denial::Failed(format!("{url} answers with {what}")));
-        if !matches!(status, 200 | 201) {
+        if matches!(status, 401 | 403) {
+            return Err(Denial::Refused(format!("{url} answers with status {status}")));
+        } else if !matches!(status, 200 | 201) {
             return unusable(format!("status {status}"));
         }
         let text = str::from_utf8(&body).ok().filter(|text| text.len() <= ANSWER_BYTES_MAX).unwrap_or_default().trim();
@@ -66,7 +68,8 @@ impl Service {
         }
         let mut fields = vec![("username", credentials.user.as_str())];
         fields.extend(password.map(|password| ("password", password)));
-        fields.extend(credentials.client_id.as_deref().map(|id| ("client_id", id)));
+        let device = credentials.device.as_deref();
+        fields.extend(device.into_iter().flat_map(|it| [("vhost", it.vhost.as_str()), ("client_id", &it.client_id)]));
         let tags = self.request(&self.options.user_url, &fields, trace).await.map_err(|denial| match denial {
             Denial::Disclosed(reason) if password.is_some_and(|password| quotes(&reason, password)) => {
                 Denial::Refused("the service denies it".into())
@@ -81,7 +84,7 @@ impl Service {
             expires_ms: None,
             rights: Rights::Remote(Remote {
                 backend: BackendKind::Http,
-                subject: credentials.client_id.as_deref().unwrap_or_default().to_owned(),
+                subject: device.map(|device| (&device.client_id).into()).unwrap_or_default(),
                 password: None,
                 allows_resources: false,
                 allows_topics: false,

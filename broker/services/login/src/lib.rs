@@ -29,7 +29,12 @@ static RUNTIME: LazyLock<Runtime> = LazyLock::new(|| {
 pub fn start(config: &Config) -> anyhow::Result<Logins> {
     let auth = &config.auth;
     let http_chain = if auth.management_backends.is_empty() { &auth.backends } else { &auth.management_backends };
-    let mut logins = Logins { chain: auth.backends.clone(), http_chain: http_chain.clone(), ..Logins::default() };
+    let mut logins = Logins {
+        chain: auth.backends.clone(),
+        http_chain: http_chain.clone(),
+        grace_ms: auth.outage_grace_ms,
+        ..Logins::default()
+    };
     for kind in auth.kinds().collect::<BTreeSet<_>>() {
         let gate = gate(kind, config).with_context(|| format!("cannot set up the login backend {}", kind.name()))?;
         logins.gates.extend(gate.map(|gate| (kind, gate)));
@@ -38,7 +43,11 @@ pub fn start(config: &Config) -> anyhow::Result<Logins> {
 }
 
 fn gate(kind: BackendKind, config: &Config) -> anyhow::Result<Option<Arc<Gate>>> {
-    let cached = Caching { ttl: Duration::from_millis(config.auth.cache_ttl_ms), refusals: config.auth.cache_refusals };
+    let cached = Caching {
+        ttl: Duration::from_millis(config.auth.cache_ttl_ms),
+        refusals: config.auth.cache_refusals,
+        logins: config.auth.cache_logins,
+    };
     let gate = |backend: Arc<dyn Backend>, timeout_ms, in_flight_max, caching| {
         let timeout = Duration::from_millis(timeout_ms);
         Ok(Some(Gate::new(kind, backend, RUNTIME.handle().clone(), timeout, in_flight_max, caching)))

@@ -46,9 +46,10 @@ impl Client {
         self.send(Request::get(with_query(url, query)), String::new()).await
     }
 
-    /// Sends a form. The result is as for [`Client::get`].
-    pub async fn post(&self, url: &str, form: &[(&str, &str)]) -> Result<(u16, Bytes), String> {
-        self.send(Request::post(url).header("content-type", "application/x-www-form-urlencoded"), encode(form)).await
+    /// Sends a form, in the name of a page at `origin` if one is given. The result is as for [`Client::get`].
+    pub async fn post(&self, url: &str, origin: Option<&str>, form: &[(&str, &str)]) -> Result<(u16, Bytes), String> {
+        let head = Request::post(url).header("content-type", "application/x-www-form-urlencoded");
+        self.send(origin.into_iter().fold(head, |head, origin| head.header("origin", origin)), encode(form)).await
     }
 
     /// Sends any request. The result is as for [`Client::get`].

@@ -108,8 +108,8 @@ impl Protocol for State {
                 self.record_if_cancelling();
             }
             Event::Deliver(_, got) => self.reply = self.record(got).map(|got| Ok(Reply::Message(Box::new(got)))),
-            Event::ConsumerEnded(.., timeout) => {
-                self.fail(timeout.unwrap_or_else(|| Refusal::new(Reason::NotFound, "the queue was deleted")));
+            Event::ConsumerEnded(.., error) => {
+                self.fail(error.unwrap_or_else(|| Refusal::new(Reason::NotFound, "the queue was deleted")));
             }
             Event::Decided => {
                 let result = match self.unsent.take() {

@@ -2,7 +2,8 @@
 //! same question, a cache, and metrics.
 //!
 //! Logins and permissions have a limit and a cache each, so that strangers cannot crowd out open connections.
-//! At the limit, addresses take turns with their logins, and users with their permissions.
+//! At the limit, addresses take turns with their logins, and users with their permissions. Reviews share one turn, and take a
+//! quarter of the limit at most.
 
 use std::collections::VecDeque;
 use std::hash::{Hash, Hasher};
@@ -30,6 +31,9 @@ const ANSWERS_MAX: usize = 50_000;
 
 /// For how long a failure is remembered, and a refusal if refusals are not cached.
 const DENIAL_TTL: Duration = Duration::from_secs(1);
+
+/// The line after those that hashes choose.
+const REVIEWS_LINE: usize = 256;
 
 /// Reasons may quote what a client or a server has sent.
 const REASON_BYTES_MAX: usize = 512;
@@ -61,6 +65,8 @@ pub struct Caching {
     pub ttl: Duration,
     /// Whether `ttl` applies to refusals too.
     pub refusals: bool,
+    /// Whether it applies to accepted logins too.
+    pub logins: bool,
 }
 
 /// A backend with its limits.
@@ -75,6 +81,7 @@ pub struct Gate {
     salt: [u8; 16],
     logins: Arc<Lane<Principal>>,
     permissions: Arc<Lane<()>>,
+    reviews: Semaphore,
 }
 
 impl std::fmt::Debug for Gate {
@@ -86,9 +93,11 @@ impl std::fmt::Debug for Gate {
 /// The calls for one kind of check.
 struct Lane<T> {
     labels: [&'static str; 2],
+    /// For how long a yes is remembered.
+    ttl: Duration,
     permits: Arc<Semaphore>,
     /// A client's hash chooses its line, and only the first call of each line waits for `permits`.
-    lines: [Semaphore; 256],
+    lines: [Semaphore; REVIEWS_LINE + 1],
     /// How many calls the backend has allowed or refused.
     answered: AtomicU64,
     cache: Mutex<Cache<T>>,
@@ -144,10 +153,11 @@ impl<T> Cache<T> {
 }
 
 impl<T> Lane<T> {
-    fn new(kind: BackendKind, check: &'static str, in_flight_max: usize) -> Arc<Self> {
+    fn new(kind: BackendKind, check: &'static str, in_flight_max: usize, ttl: Duration) -> Arc<Self> {
         let permits = Arc::new(Semaphore::new(in_flight_max.min(Semaphore::MAX_PERMITS)));
         let lines = std::array::from_fn(|_| Semaphore::new(1));
-        let lane = Self { labels: [kind.name(), check], permits, lines, answered: 0.into(), cache: Mutex::default() };
+        let lane =
+            Self { labels: [kind.name(), check], ttl, permits, lines, answered: 0.into(), cache: Mutex::default() };
         // A rate needs its counter before the first event.
         ["allowed", "refused", "failed"].into_iter().for_each(|result| lane.count(result, 0));
         Arc::new(lane)
@@ -157,10 +167,10 @@ impl<T> Lane<T> {
         self.cache.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    async fn permit(&self, line: u8, deadline: Instant) -> Result<OwnedSemaphorePermit, Denial> {
+    async fn permit(&self, line: usize, deadline: Instant) -> Result<OwnedSemaphorePermit, Denial> {
         let answered = self.answered.load(Relaxed);
-        let line = &self.lines[usize::from(line)];
-        let is_behind_itself = line.available_permits() == 0;
+        let (is_review, line) = (line == REVIEWS_LINE, &self.lines[line]);
+        let is_behind_itself = line.available_permits() == 0 && !is_review;
         let wait = async {
             let _turn = line.acquire().await?;
             Arc::clone(&self.permits).acquire_owned().await
@@ -190,9 +200,10 @@ impl Gate {
         in_flight_max: usize,
         caching: Caching,
     ) -> Arc<Self> {
-        let logins = Lane::new(kind, "login", in_flight_max);
-        let permissions = Lane::new(kind, "permission", in_flight_max);
-        Arc::new(Self { kind, backend, runtime, timeout, caching, salt: rand::random(), logins, permissions })
+        let logins = Lane::new(kind, "login", in_flight_max, if caching.logins { caching.ttl } else { Duration::ZERO });
+        let permissions = Lane::new(kind, "permission", in_flight_max, caching.ttl);
+        let reviews = Semaphore::new(in_flight_max.div_ceil(4).min(Semaphore::MAX_PERMITS));
+        Arc::new(Self { kind, backend, runtime, timeout, caching, salt: rand::random(), logins, permissions, reviews })
     }
 
     pub(super) fn ttl(&self) -> Duration {
@@ -211,10 +222,10 @@ impl Gate {
         is_proven: bool,
         trace: &Trace,
     ) -> Result<Principal, Denial> {
-        // Only the HTTP service is told the client id, so for the others a fleet with one password is one login.
-        let client_id = credentials.client_id.as_ref().filter(|_| self.kind == BackendKind::Http);
-        let key = self.key((is_proven, &credentials.user, &credentials.password, client_id), trace);
-        let line = self.digest(source_of(credentials.peer))[0];
+        // Only the HTTP service is told of a device, so for the others a fleet with one password is one login.
+        let device = credentials.device.as_ref().filter(|_| self.kind == BackendKind::Http);
+        let key = self.key((is_proven, &credentials.user, &credentials.password, device), trace);
+        let line = self.digest(source_of(credentials.peer))[0].into();
         let (backend, credentials, trace) = (Arc::clone(&self.backend), credentials.clone(), trace.clone());
         let call = async move {
             if is_proven { backend.authorize(&credentials, &trace) } else { backend.authenticate(&credentials, &trace) }
@@ -223,8 +234,11 @@ impl Gate {
         self.answer(&self.logins, line, key, Box::pin(call)).await
     }
 
-    pub(super) async fn ask(&self, inquiry: Inquiry, trace: &Trace) -> Result<(), Denial> {
-        let line = self.digest(&inquiry.user)[0];
+    pub(super) async fn ask(&self, inquiry: Inquiry, is_review: bool, trace: &Trace) -> Result<(), Denial> {
+        let (_turn, line) = match is_review {
+            true => (self.reviews.acquire().await.ok(), REVIEWS_LINE),
+            false => (None, self.digest(&inquiry.user)[0].into()),
+        };
         let (key, backend, trace) = (self.key(&inquiry, trace), Arc::clone(&self.backend), trace.clone());
         self.answer(&self.permissions, line, key, Box::pin(async move { backend.ask(&inquiry, &trace).await })).await
     }
@@ -244,7 +258,7 @@ impl Gate {
     fn answer<T: Clone + Send + Sync + 'static>(
         &self,
         lane: &Arc<Lane<T>>,
-        line: u8,
+        line: usize,
         key: Option<Key>,
         call: BoxFuture<'static, Result<T, Denial>>,
     ) -> BoxFuture<'static, Result<T, Denial>> {
@@ -269,11 +283,11 @@ impl Gate {
     fn run<T: Clone + Send + Sync + 'static>(
         &self,
         lane: Arc<Lane<T>>,
-        line: u8,
+        line: usize,
         key: Option<Key>,
         call: BoxFuture<'static, Result<T, Denial>>,
     ) -> BoxFuture<'static, Result<T, Denial>> {
-        let (runtime, timeout, Caching { ttl, refusals }) = (self.runtime.clone(), self.timeout, self.caching);
+        let (runtime, timeout, Caching { ttl, refusals, .. }) = (self.runtime.clone(), self.timeout, self.caching);
         let deadline = Instant::now() + timeout;
         let late = move |_| Err(Denial::Failed(format!("no answer within {} ms", timeout.as_millis())));
         Box::pin(async move {
@@ -286,10 +300,11 @@ impl Gate {
                 let answer = timeout_at(deadline, call).await.unwrap_or_else(late).map_err(printable);
                 in_flight.dec();
                 drop((timer, permit));
-                let (result, is_lasting) = match &answer {
-                    Ok(_) => ("allowed", true),
-                    Err(Denial::Refused(_) | Denial::Disclosed(_)) => ("refused", refusals),
-                    Err(Denial::Failed(_)) => ("failed", false),
+                let (result, ttl) = match &answer {
+                    Ok(_) => ("allowed", lane.ttl),
+                    Err(Denial::Refused(_) | Denial::Disclosed(_)) if refusals => ("refused", ttl),
+                    Err(Denial::Refused(_) | Denial::Disclosed(_)) => ("refused", ttl.min(DENIAL_TTL)),
+                    Err(Denial::Failed(_)) => ("failed", ttl.min(DENIAL_TTL)),
                 };
                 lane.count(result, 1);
                 lane.answered.fetch_add((!matches!(answer, Err(Denial::Failed(_)))).into(), Relaxed);
@@ -297,7 +312,6 @@ impl Gate {
                 if let Some(key) = key
                     && let Some(entry) = lane.cache().entries.get_mut(&key)
                 {
-                    let ttl = if is_lasting { ttl } else { ttl.min(DENIAL_TTL) };
                     *entry = Entry::Answered(answer.clone(), Instant::now() + ttl);
                 }
                 answer

@@ -68,7 +68,7 @@ impl Node {
         let (view, server) = (View::new(), Arc::new(Server::default()));
         view.publish(Catalog::default().dry_run([bootstrap].iter()).expect("nothing is refused"));
         let runtime = tokio::runtime::Handle::current();
-        let gate = Gate::new(Http, server.clone(), runtime, timeout, 2, Caching { ttl, refusals: true });
+        let gate = Gate::new(Http, server.clone(), runtime, timeout, 2, Caching { ttl, refusals: true, logins: true });
         Self {
             logins: Logins { chain: chain.to_vec(), gates: [(Http, gate)].into(), ..Logins::default() },
             view,
@@ -81,13 +81,7 @@ impl Node {
         self.logins
             .log_in(
                 &self.view,
-                &Credentials {
-                    peer: [10, 0, 0, 1].into(),
-                    user: user.into(),
-                    password,
-                    is_http: false,
-                    client_id: None,
-                },
+                &Credentials { peer: [10, 0, 0, 1].into(), user: user.into(), password, is_http: false, device: None },
             )
             .await
     }
@@ -141,15 +135,15 @@ async fn a_server_that_hangs_refuses_its_users() {
 }
 
 #[tokio::test]
-async fn logins_that_hang_hold_up_neither_local_users_nor_open_connections() {
+async fn logins_that_hang_hold_up_no_open_connection_and_are_not_overtaken() {
     let node = Node::new(&[Http.into(), Internal.into()], LONG, LONG);
     let bob = node.log_in("bob", "far").await.expect("the server accepts it");
     for stranger in ["a", "b", "c", "d"] {
         assert_eq!(node.log_in(stranger, "hang").now_or_never(), None);
     }
-    let others = async { (node.log_in("ann", "local").await, node.may_read(&bob, "v").await) };
-    assert_eq!(tokio::time::timeout(LONG / 10, others).await, Ok((Ok(Principal::local("ann".into())), true)));
+    assert!(node.may_read(&bob, "v").await);
     assert_eq!(node.calls(), 4, "two logins hang, and clients that leave free no permit");
+    assert_eq!(node.log_in("ann", "local").now_or_never(), None);
 }
 
 #[tokio::test]

@@ -1,13 +1,13 @@
 //! Checks of the user's permissions.
 
+use super::review::Review;
 use std::collections::VecDeque;
 use std::sync::Arc;
 
 use warren_directory::direct_reply::is_reply_name;
-use warren_machines::auth::{Denial, Question, Rights};
+use warren_machines::auth::{Denial, Device, Question, Rights};
 use warren_machines::metadata::{Access, Destination, Permission, TopicPermissions, check_exchange_name};
 use warren_model::exchange;
-use warren_model::name::ClientId;
 
 use super::grants::Grants;
 use super::life::Ending;
@@ -38,14 +38,15 @@ pub(super) struct Permissions {
     pub(super) is_current: bool,
     /// A local user's permissions for topic exchanges; `None`: every routing key is allowed.
     topics: Option<Arc<TopicPermissions>>,
-    /// The client's id, and `topics` with it filled in if they depend on it.
-    pub(super) client_id: Option<ClientId>,
+    /// What a client with an id has said of itself, and `topics` with that filled in if they depend on it.
+    pub(super) device: Option<Box<Device>>,
     own_topics: Option<Box<TopicPermissions>>,
     /// Recent successful checks of queues and exchanges, to save matching regular expressions or scopes again.
     pub(super) granted: VecDeque<Question>,
     /// The position of the token's scope that has allowed the last routing key. It probably allows the next one too.
     topic_scope: usize,
     pub(super) grants: Grants,
+    pub(super) review: Review,
 }
 
 impl Session {
@@ -114,17 +115,39 @@ impl Session {
         }
     }
 
+    /// Refuses unless the user may have the broker publish to this exchange later: with this key, or else with any. Nothing is
+    /// checked then, because those messages are confirmed already.
+    pub(super) fn allow_forwarded_key(&mut self, exchange: &str, key: Option<&str>) -> Result<(), Refusal> {
+        let key = key.unwrap_or("#");
+        match self.catalog().exchange(&self.vhost, exchange) {
+            None if self.principal.rights == Rights::Local => self.allow(Question::Topic(Access::Write, exchange, key)),
+            _ => self.allow_topic(Access::Write, exchange, key),
+        }
+    }
+
+    /// Whether the user is known to have none of these permissions. No backend is asked.
+    pub fn lacks_all(&mut self, questions: &[Question<&str>]) -> bool {
+        let catalog = self.catalog();
+        questions.iter().all(|question| self.principal.decide(&catalog, &self.vhost, *question) == Some(false))
+    }
+
     /// Refuses a message whose `user_id` property names another user, unless the session's user has the tag
     /// `impersonator`.
     pub(super) fn allow_user_id(&mut self, user_id: &str) -> Result<(), Refusal> {
-        if self.principal.name == *user_id {
+        let is_own = self.principal.name == *user_id;
+        if is_own && self.principal.is_local() {
             return Ok(());
         }
         let catalog = self.catalog();
+        // Consumers could not tell a namesake from the local user.
+        if is_own && catalog.user(user_id).is_none() {
+            return Ok(());
+        }
         if self.principal.has_tag(&catalog, "impersonator") {
             return Ok(());
         }
-        precondition(format!("user_id property set to '{user_id}' but authenticated user was '{}'", self.user))
+        let realm = if is_own { " of another backend" } else { "" };
+        precondition(format!("user_id property set to '{user_id}' but authenticated user was '{}'{realm}", self.user))
     }
 
     /// Refuses unless the user may add or remove this binding.
@@ -145,17 +168,19 @@ impl Session {
         self.allow_topic(Access::Read, source, key)
     }
 
-    fn read_permissions(&mut self) {
+    pub(super) fn read_permissions(&mut self) {
         let Rights::Local = self.principal.rights else { return };
         let (catalog, known) = (self.catalog(), &mut self.permissions);
         let permission = catalog.permission(&self.principal.name, &self.vhost);
         let topics = catalog.topic_permissions(&self.principal.name, &self.vhost);
         if topics.map(Arc::as_ptr) != known.topics.as_ref().map(Arc::as_ptr) {
-            let own = || topics?.of_client(&self.principal.name, &self.vhost, known.client_id.as_ref()?);
+            let own = || topics?.of_client(&self.principal.name, &self.vhost, known.device.as_ref()?);
             (known.own_topics, known.topics) = (own().map(Box::new), topics.cloned());
+            known.review.is_outdated = true;
         }
         if permission.map(Arc::as_ptr) != known.permission.as_ref().map(Arc::as_ptr) {
             known.granted.clear();
+            known.review.is_outdated |= known.permission.is_some();
             known.permission = permission.cloned();
         }
     }
@@ -179,7 +204,9 @@ impl Session {
             Some(false) => Some(Err(Denial::Refused(String::new()))),
             // Nobody would hear the backend's answer.
             None if self.ending != Ending::No => None,
-            None => self.permissions.grants.decide(question, self.now_ms, &mut self.effects),
+            None => self.permissions.review.decide(question).or_else(|| {
+                self.permissions.grants.decide(question, (self.now_ms, self.limits.logins.grace_ms), &mut self.effects)
+            }),
         }
     }
 

@@ -4,9 +4,9 @@ use std::sync::Arc;
 
 use bytes::BytesMut;
 use warren_directory::statistics::RoutingOutcome;
+use warren_machines::auth::{Device, Principal};
 use warren_machines::client::{ChannelId, RequestKind};
 use warren_machines::metadata::{Change, DeclareQueue, Kind, NodeIncarnation, Placement, Queue, place_hidden_queue};
-use warren_model::name::{ClientId, UserName};
 use warren_model::types::Table;
 use warren_proto::record::Command;
 
@@ -16,7 +16,7 @@ use super::{Certificate, Operation, Refusal, Session, Step};
 /// What a protocol asks of a machine.
 pub enum Call<'a> {
     /// A request to its own machine, which may name the user, and the message that goes with it.
-    Own(&'a mut dyn FnMut(&UserName) -> Vec<u8>, Option<&'a Message<'a>>),
+    Own(&'a mut dyn FnMut(&Principal) -> Vec<u8>, Option<&'a Message<'a>>),
     /// See [`Command::Room`].
     Room(u32),
 }
@@ -38,10 +38,10 @@ impl Session {
         self.login.tls.as_ref()?.peer.as_ref()
     }
 
-    /// Sets what `{client_id}` stands for in topic permissions. The client's messages are delivered only once they are
+    /// Tells logins and topic permissions of a client with an id. The client's messages are delivered only once they are
     /// committed.
-    pub fn identify_client(&mut self, id: ClientId) {
-        (self.permissions.client_id, self.queues.speculates) = (Some(id), false);
+    pub fn identify_client(&mut self, device: Device) {
+        (self.permissions.device, self.queues.speculates) = (Some(Box::new(device)), false);
     }
 
     /// This node's inbox in the virtual host, once [`Request::DeclareInbox`](super::Request) has made it.
@@ -98,7 +98,7 @@ impl Session {
         let (mut payload, request) = (BytesMut::new(), &mut Vec::new());
         let command = match call {
             Call::Own(encode, message) => {
-                *request = encode(&self.principal.name);
+                *request = encode(&self.principal);
                 if let Some(message) = message {
                     message.to_publish(&self.annotations(message)).encode(&mut payload);
                 }

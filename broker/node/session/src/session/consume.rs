@@ -199,15 +199,15 @@ impl Session {
     }
 
     /// Ends a consumer whose user may no longer read from its queue. One that is still starting gets the refusal.
-    pub(super) fn end_consumer(&mut self, id: u32, refusal: Refusal) {
+    pub(super) fn end_consumer(&mut self, id: u32, refusal: Refusal, requeues: bool) {
         let is_starting = match self.consumers.get(&id).and_then(|known| self.operations.get(&known.channel)) {
             Some(Operation::Cancel(of)) if *of == id => return,
             operation => matches!(operation, Some(Operation::Queue(_, Asked::Attach(of))) if *of == id),
         };
-        let Some(consumer) = self.stop_consumer(id, is_starting) else { return };
+        let Some(consumer) = self.stop_consumer(id, is_starting || requeues) else { return };
         match is_starting {
             true => self.resume(consumer.channel, |_, _| Err(refusal)),
-            false => self.events.push_back(Event::ConsumerEnded(consumer.channel, id, consumer.tag, None)),
+            false => self.events.push_back(Event::ConsumerEnded(consumer.channel, id, consumer.tag, Some(refusal))),
         }
     }
 

@@ -237,7 +237,7 @@ impl Session {
         }
         let report = self.tally.take_report(self.io.traffic, self.io.output.len() as u64);
         SessionReport {
-            is_device: self.permissions.client_id.is_some(),
+            is_device: self.permissions.device.is_some(),
             user: self.user.clone(),
             vhost: self.vhost.clone(),
             ..report

@@ -31,6 +31,8 @@ pub enum Event {
     /// The result of [`Session::renew`]. After a refusal the protocol closes the connection. Otherwise it
     /// [checks](Session::check) its links again, including the consumers with link credit.
     Renewed(Result<(), Refusal>),
+    /// The protocol [reviews](Session::review) what it holds other than consumers, and ends what is refused.
+    Review,
     /// The protocol repeats at once each publish and check that was refused as [`Reason::Undecided`].
     Decided,
     /// The result of the channel's [request](Session::request).
@@ -41,8 +43,8 @@ pub enum Event {
     Returned(ChannelId, Box<Message<'static>>),
     /// A message for the client.
     Deliver(ChannelId, Parcel),
-    /// The consumer with this id and tag has ended, because of its queue or its user's permissions, or with this error
-    /// because it has not settled a message in time. The client can still settle what it has.
+    /// The consumer with this id and tag has ended, because of its queue, or with this error because of its user's permissions
+    /// or because it has not settled a message in time. The client can still settle what it has.
     ConsumerEnded(ChannelId, u32, String, Option<Refusal>),
     /// A consumer with link credit has held the deliveries with these tags for too long, and their messages are requeued.
     /// It is paused until the client has settled them.
@@ -136,6 +138,7 @@ impl Session {
                 }
             }
             SessionEvent::Deleted(Deleted::User(name)) if name == self.principal.name && self.principal.is_local() => {
+                self.permissions.review.is_revoked = true;
                 self.fail(Refusal::new(Reason::Forced, format!("user '{name}' is deleted")));
             }
             SessionEvent::Deleted(Deleted::Vhost(name)) if name == self.vhost => {

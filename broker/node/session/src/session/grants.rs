@@ -2,8 +2,8 @@
 //!
 //! A question without a grant is *awaited*, and its answer is kept until the step that needs it is done. So a step ends
 //! even if it has more questions than there is room for grants. An outdated grant is *refreshed* while it stays in use.
-//! One that has long been unused is awaited again, by a publisher only briefly. A refusal revokes a grant, and a backend
-//! that fails does not.
+//! One that has long been unused is awaited again, by a publisher only briefly. A refusal revokes a grant. A backend that
+//! fails does not renew it, but it stays in use for a grace.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -29,9 +29,19 @@ const OUTAGE_MS: u64 = 10_000;
 #[derive(Debug)]
 pub struct Asking {
     pub question: Question,
-    is_awaited: bool,
-    /// The shell gives up early, because the client has an old grant to go on with. A refresh gets the answer all the same.
-    pub(super) is_brief: bool,
+    pub purpose: Purpose,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Purpose {
+    /// A step waits for the answer.
+    Step,
+    /// The same, but the shell gives up early, because the client has an old grant to go on with. A refresh gets the answer
+    /// all the same.
+    Brief,
+    Refresh,
+    /// See `review.rs`. Nobody waits for it, and there may be one for each client of a fleet.
+    Review,
 }
 
 #[derive(Default)]
@@ -39,7 +49,7 @@ pub(super) struct Grants {
     /// By encoded question.
     grants: FxHashMap<Box<[u8]>, Grant>,
     pub(super) grant_bytes: usize,
-    ttl_ms: u64,
+    pub(super) ttl_ms: u64,
     /// When the backend has failed, unless it has answered since.
     failed_ms: Option<u64>,
     /// For each awaited question; `None` until it is answered.
@@ -52,6 +62,8 @@ pub(super) struct Grants {
 }
 
 struct Grant {
+    /// When the backend has last said yes, and when it has done that or has failed.
+    allowed_ms: u64,
     answered_ms: u64,
     is_refreshing: bool,
 }
@@ -78,12 +90,15 @@ impl Grants {
     pub(super) fn decide(
         &mut self,
         question: Question<&str>,
-        now_ms: u64,
+        (now_ms, grace_ms): (u64, u64),
         out: &mut Vec<Effect>,
     ) -> Option<Result<(), Denial>> {
         encode(question, &mut self.key);
         if let Some(answer) = self.answers.get(&self.key[..]) {
             return answer.clone();
+        }
+        if self.grants.get(&self.key[..]).is_some_and(|grant| now_ms - grant.allowed_ms > 2 * self.ttl_ms + grace_ms) {
+            self.revoke(question);
         }
         if let Some(grant) = self.grants.get_mut(&self.key[..]) {
             let age_ms = now_ms - grant.answered_ms;
@@ -113,11 +128,12 @@ impl Grants {
     /// Records an answer that may be used for `ttl_ms`. Returns whether it was awaited.
     pub(super) fn on_answer(
         &mut self,
-        Asking { question, is_awaited, .. }: Asking,
+        Asking { question, purpose }: Asking,
         (mut answer, ttl_ms): (Result<(), Denial>, u64),
         now_ms: u64,
         out: &mut Vec<Effect>,
     ) -> bool {
+        let is_awaited = purpose != Purpose::Refresh;
         if is_awaited && matches!(answer, Err(Denial::Failed(_))) {
             // Otherwise each of them could take the backend's whole time limit.
             for unasked in std::mem::take(&mut self.awaited.unasked) {
@@ -129,13 +145,14 @@ impl Grants {
         self.ttl_ms = ttl_ms;
         self.failed_ms = matches!(answer, Err(Denial::Failed(_))).then_some(now_ms);
         encode(question.map(String::as_str), &mut self.key);
-        let (new, bytes) = (Grant { answered_ms: now_ms, is_refreshing: false }, ENTRY_BYTES + self.key.len());
+        let (new, bytes) =
+            (Grant { allowed_ms: now_ms, answered_ms: now_ms, is_refreshing: false }, ENTRY_BYTES + self.key.len());
         match (&answer, self.grants.get_mut(&self.key[..])) {
-            (Ok(()) | Err(Denial::Failed(_)), Some(grant)) => (*grant, answer) = (new, Ok(())),
-            (Err(_), Some(_)) => {
-                self.grants.remove(&self.key[..]);
-                self.grant_bytes -= bytes;
+            (Ok(()), Some(grant)) => *grant = new,
+            (Err(Denial::Failed(_)), Some(grant)) => {
+                (*grant, answer) = (Grant { allowed_ms: grant.allowed_ms, ..new }, Ok(()))
             }
+            (Err(_), Some(_)) => self.revoke(question.map(String::as_str)),
             (Ok(()), None) if is_awaited => {
                 if self.grant_bytes >= GRANT_BYTES_MAX {
                     self.forget_grants();
@@ -161,6 +178,11 @@ impl Grants {
         is_awaited
     }
 
+    pub(super) fn revoke(&mut self, question: Question<&str>) {
+        encode(question, &mut self.key);
+        self.grant_bytes -= self.grants.remove(&self.key[..]).map_or(0, |_| ENTRY_BYTES + self.key.len());
+    }
+
     pub(super) fn forget_grants(&mut self) {
         (self.grants, self.grant_bytes, self.refreshes.unasked) = Default::default();
     }
@@ -181,8 +203,12 @@ impl Grants {
             {
                 lane.in_flight += 1;
                 encode(question.map(String::as_str), &mut key);
-                let is_brief = is_awaited && is_publish(&question) && self.grants.contains_key(&key[..]);
-                out.push(Effect::Ask(Box::new(Asking { question, is_awaited, is_brief })));
+                let purpose = match is_awaited {
+                    true if is_publish(&question) && self.grants.contains_key(&key[..]) => Purpose::Brief,
+                    true => Purpose::Step,
+                    false => Purpose::Refresh,
+                };
+                out.push(Effect::Ask(Box::new(Asking { question, purpose })));
             }
         }
     }
@@ -211,25 +237,45 @@ fn encode(question: Question<&str>, key: &mut Vec<u8>) {
 mod tests {
     use super::*;
 
+    const TTL_MS: u64 = 10;
+    const GRACE_MS: u64 = 100;
+
+    fn answer(grants: &mut Grants, effect: Effect, answer: Result<(), Denial>, now_ms: u64) {
+        let Effect::Ask(asking) = effect else { panic!("grants only ask") };
+        grants.on_answer(*asking, (answer, TTL_MS), now_ms, &mut Vec::new());
+    }
+
+    #[test]
+    fn a_backend_that_fails_renews_no_grant_beyond_the_grace() {
+        let (question, mut grants, mut asked) = (Question::Exchange(Access::Write, "a"), Grants::default(), Vec::new());
+        let last_allowed_ms = (0..1_000).take_while(|&now_ms| {
+            let said = if now_ms == 0 { Ok(()) } else { Err(Denial::Failed("down".into())) };
+            grants.decide(question, (now_ms, GRACE_MS), &mut asked);
+            asked.drain(..).for_each(|effect| answer(&mut grants, effect, said.clone(), now_ms));
+            let decision = grants.decide(question, (now_ms, GRACE_MS), &mut asked);
+            grants.end_step();
+            decision == Some(Ok(()))
+        });
+        assert_eq!(last_allowed_ms.last(), Some(2 * TTL_MS + GRACE_MS));
+    }
+
     #[test]
     fn a_step_that_waits_loses_a_grant_that_a_refresh_revokes() {
-        const TTL_MS: u64 = 10;
         let (question, other) = (Question::Exchange(Access::Write, "a"), Question::Exchange(Access::Write, "b"));
         let (mut grants, mut asked) = (Grants::default(), Vec::new());
-        let answer = |grants: &mut Grants, effect, answer, now_ms| {
-            let Effect::Ask(asking) = effect else { panic!("grants only ask") };
-            grants.on_answer(*asking, (answer, TTL_MS), now_ms, &mut Vec::new());
-            grants.end_step();
-        };
-        assert_eq!(grants.decide(question, 0, &mut asked), None);
+        assert_eq!(grants.decide(question, (0, GRACE_MS), &mut asked), None);
         answer(&mut grants, asked.remove(0), Ok(()), 0);
+        grants.end_step();
 
         // The grant is so old that it is both refreshed and awaited.
         let now_ms = 3 * TTL_MS;
-        assert_eq!([question, other].map(|question| grants.decide(question, now_ms, &mut asked)), [None, None]);
+        assert_eq!(
+            [question, other].map(|question| grants.decide(question, (now_ms, GRACE_MS), &mut asked)),
+            [None, None]
+        );
         let refusal = Err(Denial::Refused("no".into()));
         answer(&mut grants, asked.remove(1), Ok(()), now_ms);
         answer(&mut grants, asked.remove(0), refusal.clone(), now_ms);
-        assert_eq!(grants.decide(question, now_ms, &mut asked), Some(refusal));
+        assert_eq!(grants.decide(question, (now_ms, GRACE_MS), &mut asked), Some(refusal));
     }
 }

@@ -1,6 +1,7 @@
 //! What every shell of a session does, with or without a socket: registers it with the node, keeps its clock, performs
 //! its effects and reports its statistics.
 
+use super::grants::Purpose;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -21,7 +22,10 @@ use warren_proto::record::SessionId;
 use super::counts::OtherNodes;
 use super::renewal::backends;
 use super::{Completion, Drive as _, Effect, Endpoints, Leaders, Limits, Neighbours, Protocol, Session, catch_up};
-use crate::logins::{PATIENCE, Trace};
+use crate::logins::Trace;
+
+/// How long a backend can hold up a publisher that has an old grant to go on with.
+const PATIENCE: Duration = Duration::from_secs(1);
 
 /// The parts of a node that its sessions use.
 #[derive(Clone)]
@@ -122,9 +126,10 @@ impl Host {
                     (logins(), Arc::clone(&session.principal), session.vhost.clone());
                 Box::pin(async move {
                     let question = asking.question.map(String::as_str);
-                    let patience = if asking.is_brief { PATIENCE } else { Duration::MAX };
-                    let answer =
-                        timeout(patience, logins.ask(&view, &principal, &vhost, question, &Trace::default())).await;
+                    let (trace, is_review) = (&Trace::default(), asking.purpose == Purpose::Review);
+                    let patience = if asking.purpose == Purpose::Brief { PATIENCE } else { Duration::MAX };
+                    let asked = logins.inquire(&view, &principal, (&vhost, question), is_review, trace);
+                    let answer = timeout(patience, asked).await;
                     let answer = answer.unwrap_or_else(|_| Err(Denial::Failed("no answer yet".into())));
                     Completion::Ask(asking, answer, logins.ttl(backends(&principal).authz).as_millis() as u64)
                 })

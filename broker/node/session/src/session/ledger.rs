@@ -191,7 +191,7 @@ impl Session {
         if let Some(Ledger { confirms: Some(confirms), tally, .. }) = self.ledgers.get(channel)
             && confirms.is_ready()
         {
-            if self.permissions.client_id.is_some() {
+            if self.permissions.device.is_some() {
                 // A protocol may route a message after its store has confirmed it, which needs all bindings so far.
                 self.io.required = self.view.required();
             }

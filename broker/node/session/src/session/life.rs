@@ -291,7 +291,7 @@ impl Session {
             Ending::No | Ending::Done => None,
         };
         // A fleet of devices that waits backs off. Its ticks alone could keep the node from answering it.
-        let backoff = if self.permissions.client_id.is_some() { 2 * self.queues.silent_ticks.min(2) } else { 0 };
+        let backoff = if self.permissions.device.is_some() { 2 * self.queues.silent_ticks.min(2) } else { 0 };
         [
             self.deadline_ms,
             ending,
@@ -302,6 +302,7 @@ impl Session {
             heartbeat(self.io.client_heartbeat_ms),
             heartbeat(self.io.heartbeat_ms).map(|_| self.last_alive_ms() + 2 * self.io.heartbeat_ms),
             self.expiry_check_ms(),
+            self.review_ms(),
             after(self.watches_for_hang_up(), HANG_UP_POLL_MS),
             (self.awaits_metadata() || self.phase == Phase::Switching).then(|| self.now_ms + self.metadata_poll_ms()),
             // Other connections change the node's use of memory without telling this one.

@@ -179,7 +179,10 @@ impl Session {
     }
 
     pub(super) fn backlog(&self) -> OutputBacklog {
-        OutputBacklog::new(self.unread_bytes(), &self.memory.unread, &self.limits)
+        OutputBacklog {
+            is_paused: self.is_lapsed(),
+            ..OutputBacklog::new(self.unread_bytes(), &self.memory.unread, &self.limits)
+        }
     }
 
     /// Whether the shell should try to write the output before it passes on more deliveries.

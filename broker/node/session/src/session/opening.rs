@@ -159,7 +159,7 @@ impl Session {
                 user,
                 password,
                 is_http: false,
-                client_id: self.permissions.client_id.clone(),
+                device: self.permissions.device.clone(),
             },
         );
         match self.limits.logins.known(&catalog, &credentials) {
@@ -284,6 +284,7 @@ impl Session {
         self.login.password = None;
         if result.is_ok() {
             (self.phase, self.deadline_ms) = (Phase::Running, None);
+            self.permissions.review.renew(self.now_ms);
             if !self.login.is_internal {
                 tracing::info!(peer = %self.endpoints.peer, user = %self.user, vhost = %self.vhost, "connection opened");
             }

@@ -94,11 +94,14 @@ impl Offer {
 
 /// What a shell calls. Each method passes the session's resulting events to the protocol.
 pub trait Drive: Protocol {
-    /// Begins a turn, or continues it with the current time and metadata. A login that has expired ends first.
+    /// Begins a turn, or continues it with the current time and metadata. A login that has expired ends first, and so
+    /// does what a user may no longer hold.
     fn begin(&mut self, now_ms: u64) {
         self.session_mut().begin_turn(now_ms);
         if self.session().has_expired() {
             self.act(Session::expire);
+        } else if self.session().is_review_due() {
+            self.act(Session::begin_review);
         }
     }
 

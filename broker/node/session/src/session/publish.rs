@@ -209,7 +209,7 @@ impl Session {
         }
         match self.check_current() {
             // A client with an id repeats what has had no answer when its connection ends. No later message may pass that.
-            Err(refusal) if refusal.reason == Reason::Undecided || self.permissions.client_id.is_some() => Err(refusal),
+            Err(refusal) if refusal.reason == Reason::Undecided || self.permissions.device.is_some() => Err(refusal),
             _ => Ok(Targets {
                 groups: [].into(),
                 requesters: Vec::new(),

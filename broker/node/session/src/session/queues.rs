@@ -46,11 +46,13 @@ pub struct OutputBacklog {
     pub(crate) max: usize,
     /// The node's memory limit for unread output is used up, so that even a single message must not exceed `max`.
     pub(crate) is_node_full: bool,
+    /// The user's lease has lapsed, so all deliveries are skipped.
+    pub(super) is_paused: bool,
 }
 
 impl OutputBacklog {
     /// An empty output without a limit, for a session that has no socket.
-    pub const NONE: Self = Self { bytes: 0, max: usize::MAX, is_node_full: false };
+    pub const NONE: Self = Self { bytes: 0, max: usize::MAX, is_node_full: false, is_paused: false };
 
     /// The backlog of a connection that has `bytes` of output not yet written to its socket. `unread` is what the
     /// connection holds of the node's memory budget for such output ([`Limits::unread`]). Deliveries are skipped from
@@ -58,7 +60,8 @@ impl OutputBacklog {
     /// ([`HeldMemory::share`]) is smaller.
     pub(crate) fn new(bytes: usize, unread: &HeldMemory, limits: &Limits) -> Self {
         let max = limits.unread_bytes_max;
-        Self { bytes, max: unread.share().map_or(max, |share| share.min(max)), is_node_full: unread.is_node_above(1) }
+        let max = unread.share().map_or(max, |share| share.min(max));
+        Self { bytes, max, is_node_full: unread.is_node_above(1), is_paused: false }
     }
 
     /// Whether the output is full and the node is over its limit.
@@ -67,7 +70,7 @@ impl OutputBacklog {
     }
 
     fn is_half_full(self) -> bool {
-        self.bytes > self.max / 2
+        self.bytes > self.max / 2 || self.is_paused
     }
 }
 
@@ -343,7 +346,7 @@ impl Queues {
         self.awaits_node |= is_too_large;
         // Reserve room in the output for queues whose deliveries were skipped, or the other queues could starve them.
         let must_give_way = !self.behind.is_empty() && self.fetching != Some(group) && unwritten.is_half_full();
-        (unwritten.bytes >= unwritten.max || must_give_way || is_too_large)
+        (unwritten.bytes >= unwritten.max || must_give_way || is_too_large || unwritten.is_paused)
             && self.known(group).is_some_and(|client| client.skip(events, delivery))
     }
 

@@ -40,7 +40,7 @@ impl Session {
     }
 
     pub(super) fn expire(&mut self) {
-        self.login.expires_ms = None;
+        (self.login.expires_ms, self.permissions.review.is_revoked) = (None, true);
         self.fail(Refusal::new(Reason::Expired, "credential expired"));
     }
 
@@ -60,7 +60,7 @@ impl Session {
                 user,
                 password,
                 is_http: false,
-                client_id: self.permissions.client_id.clone(),
+                device: self.permissions.device.clone(),
             };
             self.effects.push(Effect::Renew(pair, Box::new(credentials)));
             self.renewal = Some(Renewal::Token);
@@ -93,7 +93,7 @@ impl Session {
         let Some(Renewal::Access) = self.renewal else { return };
         let Some(result) = decided(self.check_vhost(&self.vhost.clone())).transpose() else { return };
         if result.is_ok() {
-            self.end_unreadable_consumers();
+            self.end_unreadable_consumers(false);
         }
         if !self.permissions.grants.is_awaiting() {
             self.end_renewal(result);
@@ -105,14 +105,18 @@ impl Session {
         self.events.push_back(Event::Renewed(result));
     }
 
-    fn end_unreadable_consumers(&mut self) {
+    /// After a renewal the protocol checks its links, and the client can still settle what it has. A review leaves it nothing.
+    pub(super) fn end_unreadable_consumers(&mut self, is_review: bool) {
         let (catalog, mut checked) = (self.catalog(), BTreeMap::new());
         self.add_work(self.consumers.len());
         for (id, group) in self.consumer_queues(None) {
-            let Some(queue) = catalog.queue_by_group(group).filter(|_| !self.consumers[&id].is_link) else { continue };
+            let Some(queue) = catalog.queue_by_group(group).filter(|_| is_review || !self.consumers[&id].is_link)
+            else {
+                continue;
+            };
             let check = || decided(self.allow(Question::Queue(Access::Read, &queue.name)));
             if let Err(refusal) = checked.entry(group).or_insert_with(check) {
-                self.end_consumer(id, refusal.clone());
+                self.end_consumer(id, refusal.clone(), is_review);
             }
         }
     }

@@ -103,6 +103,7 @@ impl Session {
             && !self.allow_forwarding(
                 Question::Exchange(Access::Read, &declare.name),
                 &String::from_utf8_lossy(alternate),
+                None,
             )?
         {
             return Retry::DeclareExchange(declare).wait();
@@ -142,9 +143,12 @@ impl Session {
     ) -> Step {
         check_arguments(arguments)?;
         let source = without_line_breaks(source);
-        if decided(self.allow_binding(&source, &destination, routing_key).and_then(|()| self.check_current()))?
-            .is_none()
-        {
+        let allowed = self.allow_binding(&source, &destination, routing_key).and_then(|()| match &destination {
+            // A message may match the binding by one of its keys, and is routed on by all.
+            Destination::Exchange(exchange) if is_bound => self.allow_forwarded_key(exchange, None),
+            _ => Ok(()),
+        });
+        if decided(allowed.and_then(|()| self.check_current()))?.is_none() {
             let (source, key, arguments) = (source.into(), routing_key.into(), arguments.detach());
             return Retry::Bind { source, destination, key, arguments, is_bound }.wait();
         }
@@ -255,8 +259,9 @@ impl Session {
         }
         rules.check_new(&declare).map_err(|text| Refusal::new(Reason::PreconditionFailed, text))?;
         catalog.check_queues_max(&declare, self.limits.queues_max)?;
-        if let Some(exchange) = &check_new_queue(&declare)?.dead_letter_exchange
-            && !self.allow_forwarding(Question::Queue(Access::Read, &declare.name), exchange)?
+        let settings = check_new_queue(&declare)?;
+        if let (Some(exchange), key) = (&settings.dead_letter_exchange, settings.dead_letter_routing_key.as_deref())
+            && !self.allow_forwarding(Question::Queue(Access::Read, &declare.name), exchange, key)?
         {
             return Retry::DeclareQueue { declare, is_counted }.wait();
         }
@@ -271,9 +276,9 @@ impl Session {
     }
 
     /// Checks the permissions for an alternate or dead-letter exchange. Returns whether they are decided.
-    fn allow_forwarding(&mut self, source: Question<&str>, exchange: &str) -> Result<bool, Refusal> {
-        Ok(decided(self.allow(source).and_then(|()| self.allow(Question::Exchange(Access::Write, exchange))))?
-            .is_some())
+    fn allow_forwarding(&mut self, source: Question<&str>, exchange: &str, key: Option<&str>) -> Result<bool, Refusal> {
+        let allowed = self.allow(source).and_then(|()| self.allow(Question::Exchange(Access::Write, exchange)));
+        Ok(decided(allowed.and_then(|()| self.allow_forwarded_key(exchange, key)))?.is_some())
     }
 
     /// Refuses a new queue, exchange or binding if those that exist take too much memory. Connections with many

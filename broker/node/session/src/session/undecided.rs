@@ -8,6 +8,7 @@
 //! and a renewal itself. The protocol repeats a [`Session::publish`] or a [`Session::check`], at [`Event::Decided`].
 //! Nothing can overtake the step, not even a close. Deliveries, confirms and heartbeats go on.
 
+use super::grants::Purpose;
 use warren_directory::metadata::LAG_POLL_MS;
 use warren_machines::auth::Denial;
 use warren_machines::client::ChannelId;
@@ -113,9 +114,12 @@ impl Session {
     }
 
     pub(super) fn on_asked(&mut self, asking: Asking, answer: Result<(), Denial>, ttl_ms: u64) {
-        if self.ending == Ending::No
-            && self.permissions.grants.on_answer(asking, (answer, ttl_ms), self.now_ms, &mut self.effects)
-        {
+        if self.ending != Ending::No {
+            return;
+        }
+        if asking.purpose == Purpose::Review {
+            self.on_reviewed(asking.question, answer);
+        } else if self.permissions.grants.on_answer(asking, (answer, ttl_ms), self.now_ms, &mut self.effects) {
             self.repeat_undecided();
         }
     }

@@ -1,4 +1,4 @@
-//! The chains of login backends. RabbitMQ's backend `cache` stands for the one that it wraps, because Warren always caches.
+//! The chains of login backends. RabbitMQ's backend `cache` stands for the one that it wraps, and has logins cached.
 
 use std::collections::BTreeMap;
 
@@ -20,6 +20,9 @@ pub(super) fn translate(entries: &mut Vec<Entry>, out: &mut Translation) -> bool
     let cached = take_list(entries, CACHED).map_or([Some("internal"); 2], |(items, _)| pair(&items, [None; 2]));
     let mut chain = |key: &str, option: &str| {
         let Some((items, place)) = take_list(entries, key) else { return false };
+        if items.iter().any(|item| item.value.trim_start_matches("rabbit_auth_backend_") == "cache") {
+            out.set_text("auth.cache_logins", true, &place);
+        }
         let mut positions = BTreeMap::<_, Vec<_>>::new();
         for item in items {
             let position = item.key.trim_end_matches(".authn").trim_end_matches(".authz");

@@ -20,8 +20,12 @@ sections! {
         backends: Vec<BackendPair> = vec![BackendKind::Internal.into()] => list("NAME,...", pair),
         /// The same for the HTTP API and the console; empty: auth.backends
         management_backends: Vec<BackendPair> => list("NAME,...", pair),
-        /// For how long a node remembers what LDAP or the HTTP service has allowed
+        /// For how long a node remembers the permissions that LDAP or the HTTP service has allowed
         cache_ttl_ms: u64 = 15_000 => number("MS", 0..=i32::MAX.into()).rabbitmq("auth_cache.cache_ttl", Same),
+        /// Whether accepted logins are remembered too, so that an old password works for that long
+        cache_logins: bool => switch(),
+        /// For how long open connections go on with what LDAP or the HTTP service has allowed, while it gives no answer
+        outage_grace_ms: u64 = 3_600_000 => number("MS", 0..=1 << 40),
         /// Whether refusals are remembered as long, instead of for a second
         cache_refusals: bool => switch().rabbitmq("auth_cache.cache_refusals", Switch),
     }

@@ -83,6 +83,12 @@ impl Translation {
         self.settings.push(Setting { option, value, place: place.clone() });
     }
 
+    /// Changes the default of one of our options. Every other setting wins.
+    pub fn set_default(&mut self, key: &str, text: &str) {
+        self.set_text(key, text, &Place::Default);
+        self.settings.rotate_right(1);
+    }
+
     pub(crate) fn set_text(&mut self, key: &str, text: impl ToString, place: &Place) {
         self.set(key, Value::Untyped(text.to_string()), place);
     }

@@ -13,6 +13,7 @@
 use std::cell::RefCell;
 use std::net::IpAddr;
 use std::rc::Rc;
+use warren_model::name::percent_encode;
 
 use base64::Engine as _;
 use futures_util::future::{FutureExt as _, LocalBoxFuture, Shared};
@@ -41,6 +42,9 @@ use crate::response::{Handled, Response};
 
 /// The redirect URI, relative to the console. It is RabbitMQ's, so that a registered client needs no change.
 pub(crate) const CALLBACK: &str = "js/oidc-oauth/login-callback.html";
+
+/// How much of a provider's error is shown.
+const REASON_CHARS_MAX: usize = 300;
 
 /// How long a user may take at the provider: as long as Keycloak allows by default.
 const FLOW_MS: u64 = 30 * 60_000;
@@ -140,8 +144,13 @@ impl Provider {
         discovery
     }
 
-    /// Asks the token endpoint, once there is a permit.
-    async fn exchange(&self, permit: impl Future<Output = Permit>, grant: &[(&str, &str)]) -> Result<Grant, Response> {
+    /// Asks the token endpoint for the console at this URL, once there is a permit.
+    async fn exchange(
+        &self,
+        permit: impl Future<Output = Permit>,
+        console_url: &str,
+        grant: &[(&str, &str)],
+    ) -> Result<Grant, Response> {
         let permit = timeout(Duration::from_millis(self.backend.timeout_ms), permit).await;
         let permit = Rc::new(permit.map_err(|_| Response::unavailable("Too many sign-ins are under way. Try again."))?);
         let url = self.endpoints().await?.token_endpoint.ok_or_else(|| failed("it names no token_endpoint"))?;
@@ -150,16 +159,18 @@ impl Provider {
         let secret = Some(self.console.client_secret.reveal()).filter(|secret| !secret.is_empty());
         let mut form = self.parameters(grant, &self.console.token_endpoint_params);
         form.extend(secret.map(|secret| ("client_secret", secret)));
-        match self.client.post(&url, &form).await.map_err(failed)? {
+        // A client without a secret is registered as a single-page application, whose requests a browser would send.
+        let origin =
+            console_url.match_indices('/').nth(2).map(|(end, _)| &console_url[..end]).filter(|_| secret.is_none());
+        match self.client.post(&url, origin, &form).await.map_err(failed)? {
             // A parser's error could quote a token.
             (200, body) => serde_json::from_slice(&body).map_err(|_| failed("its answer has no access_token")),
             (400..=403, body) => {
-                // The error's description could quote a secret too, so only its code is shown.
-                let answer: Value = serde_json::from_slice(&body).unwrap_or_default();
-                let is_code =
-                    |code: &&str| code.len() <= 32 && code.chars().all(|c| c.is_ascii_lowercase() || c == '_');
-                let code = answer["error"].as_str().filter(is_code).unwrap_or("no reason given");
-                Err(Response::not_authorised(&format!("The provider has refused to issue a token ({code}).")))
+                let reason = reason_of(&serde_json::from_slice(&body).unwrap_or_default(), &form);
+                if may_log() {
+                    tracing::warn!(%reason, "the console's OAuth 2 provider has refused to issue a token");
+                }
+                Err(Response::not_authorised(&format!("The provider has refused to issue a token ({reason}).")))
             }
             (status, _) => Err(failed(format!("its token endpoint has answered with status {status}"))),
         }
@@ -170,6 +181,18 @@ impl Provider {
         let extra = extra.iter().map(|(name, value)| (name.as_str(), value.reveal()));
         own.iter().copied().chain([("client_id", self.console.client_id.as_str())]).chain(extra).collect()
     }
+}
+
+/// A provider's error code and the first line of its description, without what the request may have had as a secret.
+fn reason_of(answer: &Value, form: &[(&str, &str)]) -> String {
+    let parts = ["error", "error_description"].into_iter().filter_map(|field| answer[field].as_str()?.lines().next());
+    let mut reason = Vec::from_iter(parts).join(": ");
+    let is_public = |name: &str| matches!(name, "grant_type" | "client_id" | "redirect_uri");
+    for (_, secret) in form.iter().filter(|(name, value)| !is_public(name) && value.len() > 3) {
+        reason = reason.replace(secret, "...").replace(&percent_encode(secret).to_string(), "...");
+    }
+    let shown = String::from_iter(reason.chars().filter(|c| !c.is_control()).take(REASON_CHARS_MAX));
+    if shown.is_empty() { "no reason given".to_owned() } else { shown }
 }
 
 fn unreachable() -> Response {
@@ -239,7 +262,7 @@ pub(crate) async fn finish(api: Rc<Api>, call: Call) -> Handled {
         ("code_verifier", &verifier),
         ("redirect_uri", &format!("{console_url}{CALLBACK}")),
     ];
-    let grant = provider.exchange(provider.sign_ins.acquire(source_of(call.peer), 1), &form).await?;
+    let grant = provider.exchange(provider.sign_ins.acquire(source_of(call.peer), 1), &console_url, &form).await?;
     accept(&api, call.peer, grant, console_url, None).await
 }
 
@@ -247,7 +270,8 @@ pub(crate) async fn renew(api: Rc<Api>, call: Call) -> Handled {
     let (provider, old) = (Provider::of(&api)?, renewal_of(&api, &call).ok_or_else(refused)?);
     old.sign_in.check(&api.admin.catalog(), wall_ms())?;
     let form = [("grant_type", "refresh_token"), ("refresh_token", old.refresh_token.as_deref().ok_or_else(refused)?)];
-    let new = provider.exchange(provider.renewals.acquire(old.sign_in.user_key.clone(), 1), &form).await?;
+    let new =
+        provider.exchange(provider.renewals.acquire(old.sign_in.user_key.clone(), 1), &old.console_url, &form).await?;
     let (refresh_token, id_token) = (new.refresh_token.or(old.refresh_token), new.id_token.or(old.id_token));
     let grant = Grant { access_token: new.access_token, refresh_token, id_token };
     accept(&api, call.peer, grant, old.console_url, Some(old.sign_in)).await

@@ -67,13 +67,13 @@ impl Channel {
         &mut self,
         client: &mut Client,
         tag: &str,
-        timeout: Option<Refusal>,
+        error: Option<Refusal>,
     ) -> Result<(), Fault> {
         if self.consumers.remove(tag).is_none() {
             return Ok(());
         }
         if !client.capabilities.consumer_cancel_notify {
-            return timeout.map_or(Ok(()), |refusal| Err(refusal.into()));
+            return error.map_or(Ok(()), |refusal| Err(refusal.into()));
         }
         let cancel = Method::BasicCancel { consumer_tag: ShortStr::cut(tag), no_wait: true };
         client.reply(self.id.number, &cancel);

@@ -6,7 +6,8 @@ use warren_model::mqtt::properties::{as_text, take_binary};
 use super::kind::*;
 use super::property::*;
 use super::{
-    Code, Connect, Fault, Options, Packet, Properties, Publish, Qos, RETURN_CODES, Version, fixed_flags, split_shared,
+    BRIDGE_FLAG, Code, Connect, Fault, Options, Packet, Properties, Publish, Qos, RETURN_CODES, Version, fixed_flags,
+    split_shared,
 };
 
 type Result<T> = std::result::Result<T, Fault>;
@@ -67,7 +68,7 @@ pub(super) fn fixed_header(input: &[u8]) -> Result<Option<(usize, usize)>> {
 
 /// The version that the start of CONNECT's variable header names.
 pub(super) fn version(body: &[u8]) -> Option<Version> {
-    Reader { rest: body, version: Version::V311 }.protocol().ok()
+    Reader { rest: body, version: Version::V311 }.protocol().ok().map(|(version, _)| version)
 }
 
 /// Decodes a complete packet whose fixed header has been checked.
@@ -129,16 +130,20 @@ impl<'a> Reader<'a> {
         })
     }
 
-    fn protocol(&mut self) -> Result<Version> {
+    /// The version, and whether the client is a bridge.
+    fn protocol(&mut self) -> Result<(Version, bool)> {
         let (name, level) = (self.binary()?, self.byte()?);
         rule(matches!(name, b"MQTT" | b"MQIsdp"), "the protocol name is not MQTT")?;
-        let is_named = |version: &Version| *version as u8 == level && version.name().as_bytes() == name;
-        let known = [Version::V31, Version::V311, Version::V5].into_iter().find(is_named);
+        let is_bridge = matches!(level ^ BRIDGE_FLAG, 3 | 4);
+        let number = if is_bridge { level ^ BRIDGE_FLAG } else { level };
+        let is_named = |version: &Version| *version as u8 == number && version.name().as_bytes() == name;
+        let known = [Version::V31, Version::V311, Version::V5].into_iter().find(is_named).map(|it| (it, is_bridge));
         known.ok_or_else(|| Fault::new(Code::UNSUPPORTED_VERSION, format!("protocol level {level} is not supported")))
     }
 
     fn connect(&mut self) -> Result<Connect> {
-        self.version = self.protocol()?;
+        let is_bridge;
+        (self.version, is_bridge) = self.protocol()?;
         let flags = self.byte()?;
         let has = |flag: u8| flags & flag != 0;
         form(!has(0x01) || self.version == Version::V31, "the reserved flag of CONNECT is set")?;
@@ -154,6 +159,7 @@ impl<'a> Reader<'a> {
         };
         Ok(Connect {
             version: self.version,
+            is_bridge,
             clean_start: has(0x02),
             keep_alive_s: self.u16()?,
             properties: self.properties(CONNECT)?,

@@ -136,9 +136,10 @@ trait Out: Sized {
     }
 
     fn connect(&mut self, connect: &Connect) {
-        let Connect { version, clean_start, keep_alive_s, properties, client_id, will, user, password } = connect;
+        let Connect { version, is_bridge, clean_start, keep_alive_s, properties, client_id, will, user, password } =
+            connect;
         self.text(version.name());
-        self.byte(*version as u8);
+        self.byte(*version as u8 | if *is_bridge { super::BRIDGE_FLAG } else { 0 });
         let of_will = will.as_ref().map_or(0, |will| u8::from(will.retain) << 5 | (will.qos as u8) << 3 | 4);
         self.byte(
             u8::from(user.is_some()) << 7 | u8::from(password.is_some()) << 6 | of_will | u8::from(*clean_start) << 1,

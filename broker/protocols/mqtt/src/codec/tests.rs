@@ -74,6 +74,7 @@ fn a_connect_has_all_its_fields() {
     };
     let connect = Connect {
         version: V5,
+        is_bridge: false,
         clean_start: true,
         keep_alive_s: 60,
         properties: Properties { session_expiry_s: Some(10), receive_max: Some(5), ..Properties::default() },

@@ -1,6 +1,6 @@
 //! Encodes requests to the store, the inbox and other queues, and decodes their answers.
 
-use warren_model::name::UserName;
+use warren_machines::auth::{Principal, Rights};
 use warren_proto::queue::reply::Kind as Reply;
 use warren_session::session::publish::Message;
 use warren_session::session::{Call, Expect};
@@ -17,9 +17,13 @@ impl Connection {
         if let Question::Room(size) = request {
             return self.session.call(self.channel, group, Call::Room(size), expect);
         }
-        let encode = &mut |user: &UserName| {
+        let encode = &mut |user: &Principal| {
             if let Question::Connect(connect) = &mut request {
                 connect.user = user_digest(user);
+                if let Some(lease) = &mut connect.will_lease {
+                    lease.expires_ms = user.expires_ms;
+                    lease.local_user = (user.rights == Rights::Local).then(|| (&user.name).into());
+                }
             }
             request.to_bytes()
         };

@@ -2,10 +2,12 @@
 
 use crate::settings::Settings;
 use bytes::Bytes;
-use warren_machines::auth::{Identity, Mechanism, PlainCredentials, may_connect_from};
+use std::sync::Arc;
+use warren_machines::auth::{self, Access, Device, Identity, Mechanism, PlainCredentials, may_connect_from};
+use warren_model::mqtt::topic::Mapping;
 use warren_model::name::RoutingKey;
 use warren_model::types::{ShortStr, Table, Value};
-use warren_session::session::{End, Expect, Need, Reason, Request};
+use warren_session::session::{End, Expect, Need, Request};
 
 use super::deliver::WINDOW_MAX;
 use super::job::{Awaits, Progress, Stop, Task};
@@ -13,7 +15,7 @@ use super::subscribe::SESSIONS_FULL;
 use super::{Client, Connection, State, fault, protocol_error};
 use crate::codec::{Code, Connect, Fault, Packet, Properties, Publish, Qos, Version};
 use crate::names::{RECEIVE_MAX, SMALL_WILL_BYTES, STORE, client_id, session_queue};
-use crate::wire::{self as mqtt, Hold, Status, answer::Kind as Answer, request::Kind as Question};
+use crate::wire::{self as mqtt, Hold, Status, WillLease, answer::Kind as Answer, request::Kind as Question};
 
 /// How long a client waits for the previous owner of its id to end in order. Only an owner whose node is frozen or cut off
 /// needs longer than two commits.
@@ -58,6 +60,7 @@ impl Connection {
         self.client = Client {
             version,
             id: client_id(&connect.client_id),
+            is_bridge: connect.is_bridge,
             clean_start,
             keep_alive_s: properties.server_keep_alive_s.unwrap_or(connect.keep_alive_s),
             expiry_s: properties.session_expiry_s.unwrap_or(expiry_s),
@@ -90,7 +93,8 @@ impl Connection {
             listed.insert("user_property", user_properties);
         }
         self.session.introduce(&listed).map_err(fault)?;
-        self.session.identify_client(self.client.id.clone());
+        let escapes = self.settings().topics == Mapping::Exact;
+        self.session.identify_client(Device { client_id: self.client.id.clone(), vhost: vhost.clone(), escapes });
 
         let will = connect.will;
         let bytes = will.as_ref().map_or(0, |will| will.encoded_len(Version::V5));
@@ -230,7 +234,9 @@ impl Connection {
                 if connecting.is_foreign {
                     self.check_queue(&session_queue(&self.client.id, Qos::AtLeastOnce))?;
                 }
-                let (found, settings) = (self.find_queues()?, self.settings());
+                let (found, settings) = (self.find_queues()?, Arc::clone(&self.settings));
+                let rights =
+                    [Access::Read, Access::Write].map(|access| auth::Question::Exchange(access, &*settings.exchange));
                 mqtt::Connect {
                     client_id: (&self.client.id).into(),
                     clean_start: self.client.clean_start,
@@ -238,10 +244,14 @@ impl Connection {
                     will_delay_s: connecting.will.as_ref().and_then(|will| will.properties.will_delay_s).unwrap_or(0),
                     is_forced: self.session.now_ms() >= progress.began_ms + TAKEOVER_MS,
                     found,
-                    // The session fills it in.
+                    is_powerless: self.session.lacks_all(&rights),
+                    will_lease: will
+                        .as_ref()
+                        .map(|_| WillLease { exchange: settings.exchange.clone(), ..WillLease::default() }),
+                    // The session fills it in, and the rest of the lease.
                     user: 0,
                     may_replace: connecting.is_foreign,
-                    limits: Some(limits(settings)),
+                    limits: Some(limits(&settings)),
                 }
             }
         };
@@ -311,11 +321,11 @@ impl Connection {
         Ok(())
     }
 
-    /// Cancels the will if its user has lost the permission for it since CONNECT, or was deleted.
-    pub(super) fn check_will(&mut self) {
-        let (Some(key), exchange) = (self.client.will.take(), self.settings().exchange.clone()) else { return };
-        let checked = self.session.check(Need::Publish(&exchange, Some(&key)));
-        if checked.is_err_and(|refusal| refusal.reason == Reason::AccessRefused) {
+    /// Cancels the will if its user has lost the permission for it since CONNECT, was deleted, or has a token that has expired.
+    pub(super) fn review_will(&mut self) {
+        let (Some(key), exchange) = (self.client.will.clone(), self.settings().exchange.clone()) else { return };
+        if self.session.is_revoked() || self.session.review(Need::Publish(&exchange, Some(&key))).is_err() {
+            self.client.will = None;
             self.tell_disconnect(false);
         }
     }

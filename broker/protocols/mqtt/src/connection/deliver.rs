@@ -187,6 +187,7 @@ impl Connection {
         let Deliveries { waiting, is_stalled, .. } = &self.deliveries;
         !(waiting.is_empty() && self.retained.is_empty() || *is_stalled || self.retained.awaits_store())
             && self.state == State::Connected
+            && !self.session.is_lapsed()
             && self.session.output_len() < OUTPUT_BYTES_MAX
             && !self.job.as_ref().is_some_and(|job| job.is_subscribe())
     }

@@ -30,8 +30,6 @@ const DRAIN_MS: u64 = 100;
 pub(super) struct Publishes {
     /// The acknowledgements that the client waits for, the oldest first.
     acks: VecDeque<Ack>,
-    /// How many of them are PUBACKs.
-    pubacks: usize,
     /// The channel's last sequence number.
     last_tag: u64,
     /// The packet ids of the publishes with QoS 2 that wait for PUBREL.
@@ -89,7 +87,6 @@ impl Publishes {
 
     fn push(&mut self, kind: u8, id: u16, code: Code, awaits_confirm: bool) {
         self.last_tag += u64::from(awaits_confirm);
-        self.pubacks += usize::from(kind == kind::PUBACK);
         self.acks.push_back(Ack { kind, id, code, tag: self.last_tag, is_due: !awaits_confirm, awaits_confirm });
     }
 
@@ -108,7 +105,7 @@ impl Connection {
             return Err(protocol_error("a client's PUBLISH has a Subscription Identifier"));
         }
         self.resolve_alias(&mut publish)?;
-        let Publishes { acks, pubacks, unreleased, .. } = &self.publishes;
+        let Publishes { acks, unreleased, .. } = &self.publishes;
         match publish.qos {
             Qos::AtLeastOnce if publish.dup && acks.iter().any(|ack| ack.id == publish.id) => {
                 self.session.add_work(acks.len() / 16);
@@ -117,8 +114,8 @@ impl Connection {
             Qos::ExactlyOnce if unreleased.contains(&publish.id) => {
                 return self.acknowledge(kind::PUBREC, publish.id, Code::SUCCESS);
             }
-            Qos::AtMostOnce => {}
-            _ if self.client.version == Version::V5 && pubacks + unreleased.len() >= RECEIVE_MAX.into() => {
+            // A client that sends too many with QoS 1 is only slowed down, like any publisher.
+            Qos::ExactlyOnce if self.client.version == Version::V5 && unreleased.len() >= RECEIVE_MAX.into() => {
                 return Err(Fault::new(Code::RECEIVE_MAX_EXCEEDED, format!("over {RECEIVE_MAX} unfinished publishes")));
             }
             _ => {}
@@ -258,7 +255,7 @@ impl Connection {
         let request = Question::Forward(Forward {
             number: self.publishes.last_forward,
             packet_id: if keeps_id { publish.id.into() } else { 0 },
-            is_repeated: keeps_id || (self.client.version < Version::V5 && !message.is_settled),
+            is_repeated: self.client.version < Version::V5 && !message.is_settled,
         });
         self.session.forward(self.channel, self.store, &request.to_bytes(), message);
     }
@@ -329,7 +326,8 @@ impl Connection {
         {
             if awaits_confirm && code.is_error() {
                 // The client must repeat the packet after a reconnect if it cannot be told, or if the store may have it.
-                if self.client.version < Version::V5 || (kind != kind::PUBACK && self.client.is_persistent) {
+                let may_be_stored = kind == kind::PUBCOMP || (kind == kind::PUBREC && code != Code::QUOTA_EXCEEDED);
+                if self.client.version < Version::V5 || (may_be_stored && self.client.is_persistent) {
                     return Err(Fault::new(
                         code,
                         format!(
@@ -342,7 +340,6 @@ impl Connection {
                     self.publishes.unreleased.remove(&id);
                 }
             }
-            self.publishes.pubacks -= usize::from(kind == kind::PUBACK);
             self.send(&match kind {
                 kind::PUBACK => Packet::PubAck(id, code),
                 kind::PUBREC => Packet::PubRec(id, code),

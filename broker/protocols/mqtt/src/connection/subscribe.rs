@@ -21,8 +21,8 @@ use warren_session::session::consume::Consume;
 use warren_session::session::topology::NewQueue;
 use warren_session::session::{Need, Refusal, Request};
 
-use super::Connection;
 use super::job::{Awaits, Progress, Stop, Task};
+use super::{Client, Connection};
 use crate::codec::{Code, Fault, Options, Packet, Qos, split_shared};
 use crate::names::{INBOX, session_queue, share_queue};
 use crate::wire::{self as mqtt, Hold, Status, Subscription, answer::Kind as Answer, request::Kind as Question};
@@ -165,6 +165,11 @@ impl Connection {
     pub(super) fn subscribe(&mut self, job: &mut Filters, progress: &mut Progress) -> Result<(), Stop> {
         let id = job.subscription_id;
         self.for_each_filter(job, progress, |connection, (filter, options), changes, progress| {
+            // A bridge must not get its own messages back, and has to retain on its side what is retained here.
+            let options = match connection.client.is_bridge {
+                true => Options { no_local: !filter.is_shared, retain_as_published: true, ..options },
+                false => options,
+            };
             let subscription = Subscription { options, id };
             connection.check_subscription(filter, changes.added.len())?;
             if filter.is_shared {
@@ -317,6 +322,21 @@ impl Connection {
             progress.checked += 1;
         }
         Ok(())
+    }
+
+    /// Refuses if the user has lost the permission for one of its subscriptions. MQTT cannot tell a client that only that has ended.
+    pub(super) fn review_subscriptions(&mut self) -> Result<(), Refusal> {
+        let (exchange, shares) = (self.settings().exchange.clone(), self.subscriptions.sources.iter());
+        let shares = self.bindings(&Vec::from_iter(shares.map(|source| source.hold.clone())));
+        let (Client { id, is_persistent, .. }, session) = (&self.client, &mut self.session);
+        let own = self.subscriptions.by_key.iter().map(|(key, known)| {
+            let qos = if *is_persistent { Qos::AtLeastOnce } else { known.options.qos };
+            (Destination::Queue(session_queue(id, qos).into()), key.clone())
+        });
+        own.chain(shares.into_iter().map(|bind| (bind.destination, bind.routing_key))).try_for_each(|(queue, key)| {
+            session.review(Need::Queue(Access::Read, queue.name()))?;
+            session.review(Need::Binding(&exchange, &queue, &key))
+        })
     }
 
     /// Checks the permissions and the limits for a subscription. The packet has added `added` others so far.

@@ -1,9 +1,18 @@
-//! The keys of MQTT that are no plain options: listeners and origins.
+//! The keys of MQTT that are no plain options: listeners and origins. And RabbitMQ's defaults.
 
 use std::collections::BTreeSet;
 
 use warren_config::rabbitmq::{Entry, Translation, address, everywhere, listeners, take, take_list};
 use warren_config::{Error, Place, Value, plugins};
+
+/// The options whose defaults are mosquitto's, with RabbitMQ's values.
+const DEFAULTS: [(&str, &str); 5] = [
+    ("mqtt.topics", "plain"),
+    ("mqtt.prefetch", "10"),
+    ("mqtt.session_expiry_max_s", "86400"),
+    ("mqtt.disconnect_on_unauthorized", "true"),
+    ("mqtt.absent_keeps_qos0", "true"),
+];
 
 /// As in RabbitMQ, a listener opens only if its plugin is `enabled`.
 pub(super) fn translate(
@@ -14,6 +23,9 @@ pub(super) fn translate(
     if let Some((items, place)) = take_list(entries, "web_mqtt.allow_origins") {
         let origins = items.into_iter().map(|item| item.value).collect();
         out.set("mqtt.websocket_allow_origins", Value::List(origins), &place);
+    }
+    for (option, value) in DEFAULTS.into_iter().filter(|_| plugins::is_active("rabbitmq_mqtt", enabled)) {
+        out.set_default(option, value);
     }
     let default = |port| Some((vec![address(everywhere(), port)], Place::Default));
     let all = [

@@ -78,6 +78,7 @@ impl StoreMachine {
             expiry_s: left_s(client.expiry_s),
             holds: client.holds.clone(),
             will_delay_s: client.will.as_ref().map(|will| left_s(will.delay_s)),
+            will_lease: client.will.as_ref().map(|will| will.lease.clone()),
             subscriptions,
         }
     }
@@ -122,10 +123,10 @@ impl Messages {
 
     /// A session comes back as if its connection had just been lost. One that its client has begun anew gets the subscriptions.
     fn restore_session(&mut self, store: &mut Store, saved: SavedSession, will: (LogRef, Summary), state: &Restore) {
-        let SavedSession { client_id, expiry_s, holds, will_delay_s, user, subscriptions } = saved;
+        let SavedSession { client_id, expiry_s, holds, will_delay_s, will_lease, user, subscriptions } = saved;
         let id = ClientId::from(client_id);
         let mut client = store.take(&id).unwrap_or_else(|| {
-            let will = will_delay_s.map(|delay_s| self.keep_will(will, delay_s));
+            let will = will_delay_s.map(|delay_s| self.keep_will(will, delay_s, will_lease.unwrap_or_default()));
             let backlog = subscriptions.as_ref().map(|_| Box::default());
             let mut client = Client { left_ms: self.base.now_ms, expiry_s, user, will, backlog, ..Client::default() };
             for hold in holds {

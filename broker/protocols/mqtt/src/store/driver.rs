@@ -1,9 +1,10 @@
-//! The leader of a store tells the metadata of its filters, deletes the queues that no session holds, and writes old
-//! messages again.
+//! The leader of a store tells the metadata of its filters, deletes the queues that no session holds, cancels the wills
+//! of users who have lost their permissions, and writes old messages again.
 
 use crate::names::POLL_MS;
 use tokio::sync::oneshot::{Receiver, error::TryRecvError};
 use warren_cluster::group::Error;
+use warren_machines::auth::{Access, Principal, Question};
 use warren_machines::base::MessageMachine;
 use warren_machines::metadata::{Change, Destination, Outcome};
 use warren_proto::record::{BatchWriter, Command, SessionId};
@@ -12,11 +13,14 @@ use warren_replicas::queue::replica::QueueReplica;
 
 use super::{Store, StoreMachine};
 use crate::metrics::METRICS;
-use crate::wire::{Checked, Numbers, Rewrite, request::Kind as Request};
+use crate::wire::{CancelWill, Checked, Numbers, Rewrite, WillLease, request::Kind as Request};
 
 /// The leader asks for this many deletions at once, and looks after this interval which of them were made.
 const DELETIONS_MAX: usize = 256;
 const INTERVAL_MS: u64 = 1_000;
+
+/// It checks the permission for a delayed will within this time before the will is due.
+const WILL_LEAD_MS: u64 = 2 * INTERVAL_MS;
 
 /// It checks this many announced queues in an interval.
 const CHECKS_MAX: usize = 4_096;
@@ -112,6 +116,8 @@ impl Driver for Upkeep {
         let store = &machine.expect::<StoreMachine>().store;
         let deletion_ms = store.pending_deletions().next().map(|_| 0);
         let deletion_ms = deletion_ms.or_else(|| Some(self.check_ms(store.announced().next()?.1)));
+        let will_ms = store.deadlines.first().map(|(due_ms, _)| due_ms.saturating_sub(WILL_LEAD_MS));
+        let deletion_ms = deletion_ms.into_iter().chain(will_ms).min();
         let routing_ms = match self.change {
             Some(_) => Some(now_ms + POLL_MS),
             None => store.routes.has_changes().then(|| self.pause.0.max(now_ms + POLL_MS)),
@@ -119,7 +125,7 @@ impl Driver for Upkeep {
         deletion_ms.map(|due_ms| due_ms.max(self.deleted_ms + INTERVAL_MS)).into_iter().chain(routing_ms).min()
     }
 
-    /// Deletes queues. A group id is never used again, so a late or repeated deletion does no harm.
+    /// Deletes queues and cancels wills. A group id is never used again, so a late or repeated deletion does no harm.
     fn wake(&mut self, replica: &mut QueueReplica, now_ms: u64) {
         if now_ms.abs_diff(self.deleted_ms) < INTERVAL_MS {
             return;
@@ -142,7 +148,16 @@ impl Driver for Upkeep {
             checked.unbound.extend(catalog.queue(vhost, name).filter(|_| is_unbound).map(|queue| queue.group));
             checked.last = number;
         }
-        for request in deleted.into_iter().chain((checked.last > 0).then_some(Request::Checked(checked))) {
+        let is_forbidden = |WillLease { exchange, local_user, .. }: &WillLease| {
+            let question = Question::Exchange(Access::Write, exchange.as_str());
+            let decide = |name: &String| Principal::local(name.as_str().into()).decide(&catalog, vhost, question);
+            has_lease && local_user.as_ref().and_then(decide) == Some(false)
+        };
+        let wills = store.wills_before(now_ms + WILL_LEAD_MS).filter(|(.., lease)| is_forbidden(lease));
+        let wills = Vec::from_iter(
+            wills.map(|(id, number, _)| Request::CancelWill(CancelWill { client_id: id.into(), number })),
+        );
+        for request in deleted.into_iter().chain((checked.last > 0).then_some(Request::Checked(checked))).chain(wills) {
             replica.submit(request.to_system_batch());
         }
     }

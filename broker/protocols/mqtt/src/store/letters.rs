@@ -15,8 +15,8 @@ use super::accounts::{self, Account, MESSAGE_BYTES, Usage};
 use super::fan_out::Unmatched;
 use super::messages::{Messages, Summary};
 use super::{Client, Store};
-use crate::names::{RECEIVE_MAX, SMALL_WILL_BYTES};
-use crate::wire::{self as mqtt, answer, answer::Kind as Answer};
+use crate::names::SMALL_WILL_BYTES;
+use crate::wire::{self as mqtt, WillLease, answer, answer::Kind as Answer};
 
 /// How many packet ids a session may have unreleased while [`Account::Sessions`] is full. They cost what a session does.
 const UNRELEASED_MIN: usize = 64;
@@ -33,6 +33,7 @@ pub(super) struct Will {
     /// The size of its publish payload.
     pub(super) len: u32,
     pub(super) summary: Summary,
+    pub(super) lease: WillLease,
 }
 
 /// Whose message a dead letter is.
@@ -95,6 +96,13 @@ impl Store {
         }
     }
 
+    /// The wills that wait for their delays, and that are due before this time, each with its client id and its number.
+    pub fn wills_before(&self, time_ms: u64) -> impl Iterator<Item = (&ClientId, u64, &WillLease)> {
+        let due = self.deadlines.iter().take_while(move |(due_ms, _)| *due_ms < time_ms);
+        let absent = due.filter(|(_, id)| self.clients[id].owner.is_none());
+        absent.filter_map(|(_, id)| self.clients[id].will.as_ref().map(|will| (id, will.message, &will.lease)))
+    }
+
     /// A will that is kept will be sent, so this is the only time at which it can be refused.
     pub(super) fn may_keep_will(&self, user: u64, len: u32, known: Option<&Client>) -> bool {
         let replaced_len = known.and_then(|known| known.will.as_ref()).map_or(0, |will| will.len);
@@ -137,8 +145,7 @@ impl Messages {
                 || self.is_overfull(store)
                 || (summary.qos > Qos::AtMostOnce && (is_unkept || is_refused));
             summary.retain &= !is_unkept;
-            let unreleased_max =
-                if store.is_full(user, Account::Sessions) { UNRELEASED_MIN } else { RECEIVE_MAX.into() };
+            let unreleased_max = if store.is_full(user, Account::Sessions) { UNRELEASED_MIN } else { usize::MAX };
             let verdict =
                 self.change_owned(store, session, |_, _, client| client.admit(forward, is_full, unreleased_max));
             if let Err(is_accepted) = verdict.unwrap_or(Err(false)) {
@@ -158,8 +165,13 @@ impl Messages {
         found.is_some_and(|(will, _)| self.base.now_ms.abs_diff(will.time_ms) < WILL_WAIT_MS)
     }
 
-    pub(super) fn keep_will(&mut self, (log_ref, summary): (LogRef, Summary), delay_s: u32) -> Box<Will> {
-        Box::new(Will { delay_s, message: self.keep(log_ref, &summary), len: log_ref.len, summary })
+    pub(super) fn keep_will(
+        &mut self,
+        (log_ref, summary): (LogRef, Summary),
+        delay_s: u32,
+        lease: WillLease,
+    ) -> Box<Will> {
+        Box::new(Will { delay_s, message: self.keep(log_ref, &summary), len: log_ref.len, summary, lease })
     }
 
     pub(super) fn cancel_will(&mut self, will: Option<Box<Will>>) {
@@ -167,6 +179,9 @@ impl Messages {
     }
 
     pub(super) fn send_will(&mut self, store: &mut Store, id: &ClientId, client: &mut Client) {
+        let has_expired = |will: &mut Box<Will>| will.lease.expires_ms.is_some_and(|ms| ms <= self.base.now_ms);
+        let expired = client.will.take_if(has_expired);
+        self.cancel_will(expired);
         let Some(Will { message: kept, len, mut summary, .. }) = client.will.take().map(|will| *will) else { return };
         let log_ref = self.get(kept).log_ref;
         // It may always replace a value such as "online".

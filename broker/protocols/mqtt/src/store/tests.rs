@@ -127,7 +127,7 @@ fn push_own(batch: &mut BatchWriter, words: &[&str]) {
             found: option(words, "found").map(hold).into_iter().collect(),
             limits: Some(limits),
             user: option(words, "user").unwrap_or(0),
-            may_replace: false,
+            ..mqtt::Connect::default()
         }),
         "disconnect" => Request::Disconnect(mqtt::Disconnect { keeps_will: flag("keep-will"), expiry_s }),
         "hold" => Request::Hold(hold(number(words[1]))),

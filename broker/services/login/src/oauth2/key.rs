@@ -19,7 +19,14 @@ use openssl::x509::X509;
 use serde_json::Value;
 
 /// A shorter modulus can be factored with rented machines.
-const RSA_BITS_MIN: u32 = 1_024;
+const RSA_BITS_MIN: u32 = 2_048;
+
+/// The y of the two pairs of points of order 8 on Ed25519, in hexadecimal. With those of 0, 1 and -1 they are all points of small
+/// order, for which anybody can make signatures.
+const ORDER_8: [&str; 2] = [
+    "05fc536d880238b13933c6d305acdfd5f098eff289f4c345b027b2c28f95e826",
+    "7a03ac9277fdc74ec6cc392cfa53202a0f67100d760b3cba4fd84d3d706a17c7",
+];
 
 /// OpenSSL, with [`Hmac`] for symmetric keys.
 static CRYPTO: LazyLock<CryptoProvider> = LazyLock::new(|| CryptoProvider {
@@ -32,6 +39,18 @@ static CRYPTO: LazyLock<CryptoProvider> = LazyLock::new(|| CryptoProvider {
     },
     ..DEFAULT_PROVIDER.clone()
 });
+
+/// Whether an encoded point of Ed25519 has small order, or is not in its canonical form.
+fn has_small_order(point: &[u8]) -> anyhow::Result<bool> {
+    let mut y = BigNum::from_slice(&Vec::from_iter(point.iter().rev().copied()))?;
+    if y.is_bit_set(255) {
+        y.clear_bit(255)?;
+    }
+    let minus_one = BigNum::from_hex_str(&format!("7{}ec", "f".repeat(61)))?;
+    Ok(y.num_bits() < 2
+        || y >= minus_one
+        || ORDER_8.iter().any(|known| BigNum::from_hex_str(known).is_ok_and(|it| it == y)))
+}
 
 pub(super) struct Key {
     /// It is empty for a provider's key without a `kid`.
@@ -108,6 +127,8 @@ impl Key {
     fn from_public(id: &str, public: &PKey<Public>) -> anyhow::Result<Self> {
         match public.id() {
             Id::RSA if public.bits() < RSA_BITS_MIN => bail!("it has fewer than {RSA_BITS_MIN} bits"),
+            Id::RSA if public.rsa()?.e().num_bits() < 2 => bail!("anybody can sign for its exponent"),
+            Id::ED25519 if has_small_order(&public.raw_public_key()?)? => bail!("anybody can sign for it"),
             Id::RSA => Ok(Self::new(id, DecodingKey::from_rsa_der(&public.rsa()?.public_key_to_der_pkcs1()?))),
             Id::ED25519 => Ok(Self::new(id, DecodingKey::from_ed_der(&public.raw_public_key()?))),
             Id::EC => {
@@ -155,5 +176,24 @@ impl Verifier<Vec<u8>> for Hmac {
 impl JwtVerifier for Hmac {
     fn algorithm(&self) -> Algorithm {
         self.0.algorithm()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_key_for_which_anybody_can_sign_is_refused() {
+        let points = ["AAAA", "AQAA"].map(|start| format!("{start}{}", "A".repeat(39)));
+        let others = ["7P_______________________________________38", "JuiVj8KyJ7BFw_SJ8u-Y8NXfrAXTxjM5sTgCiG1T_IU"];
+        let ed25519 =
+            points.iter().map(String::as_str).chain(others).map(|x| json!({"kty": "OKP", "crv": "Ed25519", "x": x}));
+        for jwk in ed25519.chain([json!({"kty": "RSA", "n": "_".repeat(344), "e": "AQ"})]) {
+            let error = Key::from_jwk("k", &jwk).err().map(|error| error.to_string());
+            assert!(error.is_some_and(|error| error.contains("anybody")), "{jwk}");
+        }
     }
 }

@@ -24,7 +24,7 @@ const IMPURE: [&str; 6] = ["actix", "tokio", "tonic", "rocksdb", "Instant", "Sys
 const PURE: [(&str, &str, &str); 7] = [
     ("protocols/amqp091", "channel connection", ""),
     ("protocols/amqp10", "channel codec connection management", ""),
-    ("protocols/mqtt", "codec connection inbox/machine store", ""),
+    ("protocols/mqtt", "codec connection inbox/machine store", "store/driver"),
     ("services/bridge", "leases port pump", ""),
     (
         "node/replicas",

@@ -300,10 +300,10 @@ fn a_services_user_signs_in_for_as_long_as_the_service_agrees() {
 
 /// The parameters are those that RabbitMQ 4.3 sends.
 #[test]
-fn a_service_is_told_the_virtual_host_and_the_client_id_of_an_mqtt_client() {
+fn a_service_is_told_the_virtual_host_and_the_client_id_of_a_login() {
     let (mut cluster, service) = (Cluster::prepare(&[]), Arc::new(Service::default()));
     let cached = "\nauth_cache.cache_ttl = 60000\nauth_backends.2 = cache\nauth_cache.cached_backend = http";
-    start_single(&mut cluster, &(Arc::clone(&service).start() + cached));
+    let api = start_single(&mut cluster, &(Arc::clone(&service).start() + cached));
     let attempt = |user: &str, id| {
         let connect = mqtt::Connect { user: Some(user.into()), password: Some("p".into()), ..mqtt::clean(id) };
         mqtt::Client::attempt(&cluster.mqtt_address(0), &connect)
@@ -311,9 +311,11 @@ fn a_service_is_told_the_virtual_host_and_the_client_id_of_an_mqtt_client() {
     attempt("device", "known").expect("it is allowed").subscribe("a/b", 1);
     assert_eq!(attempt("device", "other").err(), Some(Some(mqtt::Code::BAD_CREDENTIALS)));
     ["device", "local:device"].into_iter().for_each(|user| drop(attempt(user, "known")));
+    assert_eq!(api.status(&basic("device", "p"), "GET queues/north"), 401);
     let asked = service.asked.read().expect("no panic").clone();
     let logins = asked.iter().filter_map(|query| query.strip_prefix("/user?username=device&password=p&"));
-    let expected = ["vhost=%2F&client_id=known", "vhost=%2F&client_id=other", "vhost=local&client_id=known"];
+    let expected =
+        ["vhost=%2F&client_id=known", "vhost=%2F&client_id=other", "vhost=local&client_id=known", "vhost=north"];
     assert_eq!(Vec::from_iter(logins), expected);
     cluster.finish();
 }

@@ -186,4 +186,21 @@ fn no_dead_letter_and_no_binding_leads_past_topic_permissions() {
     }
     let bind = ExchangeBind { destination: "amq.topic".into(), source: "amq.fanout".into(), ..Default::default() };
     assert!(stage.amqp().try_call(1, &bind).is_err());
+    stage.ctl(r"set_topic_permissions -p NAME NAME amq.topic '^(?!valve)' '.*'");
+    assert!(stage.amqp().try_call(1, &bind).is_err());
+    stage.ctl("set_topic_permissions -p NAME NAME amq.topic '.*' '.*'");
+    stage.amqp().call(1, &bind);
+}
+
+#[test]
+fn what_was_got_without_a_consumer_is_requeued_when_its_permission_ends() {
+    use crate::case::{durable, fill, until_ready};
+
+    let stage = Stage::new();
+    let mut client = stage.amqp();
+    client.call(1, &durable("q"));
+    fill(&mut client, "q", &["held"]);
+    assert!(client.get(1, "q", false).is_some());
+    stage.ctl("set_permissions -p NAME NAME '.*' '.*' '^$'");
+    until_ready(&mut client, 1, "q", 1);
 }

@@ -205,8 +205,9 @@ pub struct Credentials {
     pub password: Option<Password>,
     /// The client uses the HTTP API, which may have backends of its own.
     pub is_http: bool,
-    /// Only for the clients of some protocols.
-    pub device: Option<Box<Device>>,
+    /// Only the clients of some protocols name these before their login.
+    pub vhost: Option<String>,
+    pub client_id: Option<ClientId>,
 }
 
 /// What a client with an id has said of itself before its login.

@@ -69,11 +69,11 @@ impl Scopes {
 
     /// Any scope for a virtual host allows entering it.
     pub fn allows(&self, vhost: &str, question: Question<&str>) -> bool {
-        self.find(vhost, question, 0).is_some()
+        self.find(vhost, question, false, 0).is_some()
     }
 
-    /// The position of a scope that allows it. The one at `likely` is tried first.
-    pub fn find(&self, vhost: &str, question: Question<&str>, likely: usize) -> Option<usize> {
+    /// The position of a scope that allows it. The one at `likely` is tried first. `escapes`: see [`key_word`].
+    pub fn find(&self, vhost: &str, question: Question<&str>, escapes: bool, likely: usize) -> Option<usize> {
         std::iter::once(likely).chain(0..self.0.len()).find(|at| {
             let Some(scope) = self.0.get(*at) else { return false };
             let covers = |access, name| scope.access == access && scope.name.matches(name, vhost);
@@ -81,14 +81,12 @@ impl Scopes {
                 Question::Vhost(_) => true,
                 Question::Queue(access, name) | Question::Exchange(access, name) => covers(access, name),
                 Question::Topic(access, exchange, key) => {
-                    let matches = |keys: &Pattern, escapes| match keys.0.iter().any(|literal| literal.0.len() > 1) {
+                    let matches = |keys: &Pattern| match keys.0.iter().any(|literal| literal.0.len() > 1) {
                         true => key_word(vhost, escapes).is_some_and(|word| keys.matches(key, &word)),
                         false => keys.matches(key, ""),
                     };
-                    let escaped = scope.escaped_key.as_ref().or(scope.key.as_ref()).filter(|_| key.contains('%'));
-                    covers(access, exchange)
-                        && (scope.key.iter().any(|keys| matches(keys, false))
-                            || escaped.is_some_and(|it| matches(it, true)))
+                    let escaped = scope.escaped_key.as_ref().filter(|_| escapes);
+                    covers(access, exchange) && escaped.or(scope.key.as_ref()).is_some_and(matches)
                 }
             };
             is_covered && scope.vhost.matches(vhost, vhost)
@@ -249,8 +247,9 @@ mod tests {
     #[test]
     fn a_variable_in_a_key_is_one_word_with_or_without_escapes() {
         let scopes = Scopes::parse(["read:*/x/{vhost}.{sub}.*"], |_| Some("a.b"));
-        let allows = |vhost, key| scopes.allows(vhost, Question::Topic(Read, "x", key));
-        assert!(allows("v", "v.a.b.c") && allows("v", "v.a%2Eb.c") && !allows("v", "v.a.c") && !allows("*", "*.a.b.c"));
+        let allows = |vhost, key, escapes| scopes.find(vhost, Question::Topic(Read, "x", key), escapes, 0).is_some();
+        assert!(allows("v", "v.a.b.c", false) && allows("v", "v.a%2Eb.c", true));
+        assert!(!allows("v", "v.a.b.c", true) && !allows("v", "v.a%2Eb.c", false) && !allows("*", "*.a.b.c", false));
     }
 
     #[test]

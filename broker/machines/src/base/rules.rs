@@ -71,6 +71,11 @@ pub trait Rules: Any + Debug + Send + Sync {
         false
     }
 
+    /// Whether those ticks hold back only publishes, and what their sessions have sent after them.
+    fn passes_calls_with_ticks(&self) -> bool {
+        false
+    }
+
     /// The size limit for what a leader adds to an entry at once. It is low if reading or keeping a single message takes the
     /// whole entry.
     fn entry_bytes_max(&self) -> usize {

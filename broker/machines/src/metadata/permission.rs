@@ -135,6 +135,12 @@ impl TopicPermissions {
         permission.is_none_or(|permission| permission.allows(access, routing_key))
     }
 
+    /// Whether the user may publish with every routing key. Only the usual expressions for that are recognized.
+    pub fn allows_any_key(&self, exchange: &str) -> bool {
+        let is_any = |text: &str| matches!(text.trim_start_matches('^'), ".*" | ".*$");
+        self.0.get(exchange).is_none_or(|permission| is_any(&permission.write.text))
+    }
+
     /// The permissions of one of the user's devices; `None` if they are those of any client.
     pub fn of_client(&self, user: &str, vhost: &str, device: &Device) -> Option<Self> {
         fn texts(permission: &TopicPermission) -> [&str; 2] {

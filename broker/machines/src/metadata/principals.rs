@@ -1,5 +1,6 @@
 //! What a principal may do, given the user table and its permissions.
 
+use crate::auth::Access;
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -41,6 +42,18 @@ impl Principal {
             (Rights::Remote(_), Vhost(_)) => None,
             (Rights::Remote(remote), Queue(..) | Exchange(..)) => remote.allows_resources.then_some(true),
             (Rights::Remote(remote), Topic(..)) => remote.allows_topics.then_some(true),
+        }
+    }
+
+    /// Whether there may be a routing key with which it must not publish, although it may with `#`. A server has to take that
+    /// key for all.
+    pub fn has_key_limit(&self, catalog: &Catalog, vhost: &str, exchange: &str) -> bool {
+        match &self.rights {
+            Rights::Local => {
+                catalog.topic_permissions(&self.name, vhost).is_some_and(|it| !it.allows_any_key(exchange))
+            }
+            Rights::Scopes(scopes) => !scopes.allows(vhost, Question::Topic(Access::Write, exchange, "")),
+            Rights::All | Rights::Remote(_) => false,
         }
     }
 }

@@ -75,7 +75,7 @@ fn the_types_in_snapshots_keep_their_layout() {
         read::<Unacked>(&[1; 9]),
         read::<Handover>(&[1; 12]),
         read::<ReceivedOrigins>(&[1; 8]),
-        read::<DeadLetters>(&[1; 21]),
+        read::<DeadLetters>(&[1; 24]),
         read::<Stream>(&[1; 23]),
         read::<delayed::DelayedMessage>(&[1; 6]),
         read::<attribute_index::Attributes>(&[1; 3]),

@@ -24,7 +24,8 @@ fn credentials(request: &Request) -> Result<Credentials, Failure> {
         user: request.name("user").to_owned(),
         password,
         is_http: request.is_set("http"),
-        device: None,
+        vhost: None,
+        client_id: None,
     })
 }
 

@@ -27,11 +27,12 @@ pub(super) struct Login {
 }
 
 impl Api {
-    /// Authenticates a request by its `Authorization` header.
+    /// Authenticates a request by its `Authorization` header. As in RabbitMQ, backends are told the virtual host of its path.
     pub(super) async fn log_in(
         &self,
         peer: IpAddr,
         header: Option<&str>,
+        vhost: Option<&str>,
         takes_basic: bool,
     ) -> Result<Login, Response> {
         let Some(header) = header else {
@@ -39,21 +40,21 @@ impl Api {
             return Err(refused().with("www-authenticate", format!(r#"{scheme} realm="RabbitMQ Management""#)));
         };
         if let Some(token) = bearer(header) {
-            return Ok(Login { user: self.admit(self.check_bearer(peer, token).await?, peer)?, account: None });
+            return Ok(Login { user: self.admit(self.check_bearer(peer, vhost, token).await?, peer)?, account: None });
         }
         let (name, password) = basic(header).ok_or_else(refused)?;
         if !takes_basic {
             return Err(Response::not_authorised("HTTP access denied: basic auth disabled"));
         }
         let account = self.admin.view().user(&name);
-        let outcome = self.admin.logins().log_in(self.admin.view(), &credentials(peer, &name, &password)).await;
+        let outcome = self.admin.logins().log_in(self.admin.view(), &credentials(peer, vhost, &name, &password)).await;
         let counted = outcome.as_ref().map_or(name.as_str(), |principal| principal.name.as_str());
         self.admin.own_statistics().http_login(peer, counted, outcome.is_ok());
         let principal = outcome.map_err(|reason| refused_because(peer, &reason))?;
         Ok(Login { account: account.filter(|_| principal.is_only_local()), user: self.admit(principal, peer)? })
     }
 
-    async fn check_bearer(&self, peer: IpAddr, token: &str) -> Result<Principal, Response> {
+    async fn check_bearer(&self, peer: IpAddr, vhost: Option<&str>, token: &str) -> Result<Principal, Response> {
         let catalog = self.admin.catalog();
         if let Some((user, _)) = sign_in::verify(&catalog, token, wall_ms()) {
             let is_in_chain = self.admin.logins().http_chain.contains(&BackendKind::Internal.into());
@@ -61,11 +62,12 @@ impl Api {
         }
         if let Some(sealed::Token { sign_in, authn, user, secret }) = sealed::open(&catalog, token) {
             sign_in.check(&catalog, wall_ms())?;
-            let principal = self.try_backend(authn, &credentials(peer, &user, &secret)).await?;
+            let principal = self.try_backend(authn, &credentials(peer, vhost, &user, &secret)).await?;
             return (principal.user_key() == sign_in.user_key).then_some(principal).ok_or_else(refused);
         }
         // A stranger learns nothing about the provider's health.
-        let outcome = self.try_backend(BackendKind::OAuth2, &credentials(peer, "", token)).await.map_err(|_| refused());
+        let outcome =
+            self.try_backend(BackendKind::OAuth2, &credentials(peer, None, "", token)).await.map_err(|_| refused());
         let counted = outcome.as_ref().map_or("", |principal| principal.name.as_str());
         self.admin.own_statistics().http_login(peer, counted, outcome.is_ok());
         outcome
@@ -104,8 +106,15 @@ impl Api {
     }
 }
 
-pub(super) fn credentials(peer: IpAddr, user: &str, secret: &str) -> Credentials {
-    Credentials { peer, user: user.to_owned(), password: Some(Password(secret.into())), is_http: true, device: None }
+pub(super) fn credentials(peer: IpAddr, vhost: Option<&str>, user: &str, secret: &str) -> Credentials {
+    Credentials {
+        peer,
+        user: user.to_owned(),
+        password: Some(Password(secret.into())),
+        is_http: true,
+        vhost: vhost.map(str::to_owned),
+        client_id: None,
+    }
 }
 
 /// 401: the credentials are not valid. The console ends its sign-in when it gets this.

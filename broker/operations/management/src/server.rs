@@ -265,7 +265,7 @@ impl Server {
         }
         if self.prometheus.authentication {
             let authorization = request.headers().get(header::AUTHORIZATION).and_then(|value| value.to_str().ok());
-            if !is_monitor(&Box::pin(self.api.log_in(connection.peer, authorization, true)).await?.user) {
+            if !is_monitor(&Box::pin(self.api.log_in(connection.peer, authorization, None, true)).await?.user) {
                 return Err(Response::not_authorised("Not monitor user"));
             }
         }
@@ -348,7 +348,8 @@ impl Server {
             self.api.admin.catch_up().await;
         }
         if needs_login {
-            let login = self.api.log_in(peer, call.header("authorization"), !self.api.rules.disable_basic_auth);
+            let vhost = call.names.iter().find(|(key, _)| *key == "vhost").map(|(_, name)| name.as_str());
+            let login = self.api.log_in(peer, call.header("authorization"), vhost, !self.api.rules.disable_basic_auth);
             call.login = Some(Box::pin(login).await?);
             Box::pin(self.api.authorize(route, &mut call)).await?;
             if route.is_disabled_by(&self.api.rules) {

@@ -60,7 +60,7 @@ pub(crate) async fn of_stores(admin: &Admin) -> Vec<VhostMetric> {
             of.usage[Account::Sessions]
         }),
         max("warren_mqtt_backlog_memory_bytes", "Memory for the messages that wait for sessions", |of| {
-            of.usage[Account::Backlog] + of.usage[Account::LimitedBacklog]
+            of.usage[Account::Backlog] + of.usage[Account::KeptBacklog]
         }),
         sum("warren_mqtt_backlog_dropped_messages", "Messages that sessions have not got because of a limit", |of| {
             of.dropped

@@ -184,7 +184,7 @@ impl Client {
     }
 
     fn usage(&self, id: &str) -> Usage {
-        let mut usage = self.backlog.as_ref().map(|backlog| backlog.usage(self.owner.is_some())).unwrap_or_default();
+        let mut usage = Usage::of(self.backlog.iter().map(|backlog| (Account::Sessions, backlog.memory())));
         if self.owner.is_none() || self.backlog.is_some() {
             let holds = self.holds.iter().map(|hold| hold.queue.len() + hold.filter.len());
             let names = holds.chain(self.will.iter().map(|will| will.summary.key.len())).map(accounts::name);
@@ -211,12 +211,15 @@ impl Store {
         self.pending_deletions.iter().copied()
     }
 
-    /// Rebuilds what a snapshot leaves out. Returns false if a retained message is missing.
-    fn finish_restore(&mut self, messages: &Messages) -> bool {
+    /// Rebuilds what a snapshot leaves out. Returns false if a message is missing.
+    fn finish_restore(&mut self, messages: &mut Messages) -> bool {
         self.policies = Policies::decode(&messages.base.config.settings.policies);
         self.routes.finish_restore();
         std::mem::take(&mut self.letters).into_iter().for_each(|(number, letter)| self.add_letter(number, letter));
         for (id, client) in std::mem::take(&mut self.clients) {
+            if !client.backlog.iter().all(|backlog| backlog.finish_restore(messages)) {
+                return false;
+            }
             client.holds.iter().for_each(|hold| *self.holders.entry(hold.group).or_default() += 1);
             for (key, known) in client.backlog.iter().flat_map(|backlog| backlog.subscriptions()) {
                 self.routes.subscribers.entry(key.clone()).or_default().insert(id.clone(), known.options);
@@ -252,11 +255,11 @@ impl Store {
 
     /// Changes a session's subscriptions. New ones get the retained messages below `next_number`.
     fn subscribe(&mut self, id: &ClientId, backlog: &mut Backlog, wanted: &mqtt::Subscribe, next_number: u64) {
-        let added = wanted.added.iter().map(|filter| (filter.key.as_str(), Some(Subscription::of(filter))));
-        for (key, subscription) in added.chain(wanted.removed.iter().map(|key| (key.as_str(), None))) {
-            let key = RoutingKey::from(key);
-            backlog.subscribe(&key, subscription, next_number);
-            self.routes.subscribe(&key, id, subscription.map(|subscription| subscription.options));
+        let added = wanted.added.iter().map(|filter| (filter.key.as_str().into(), Some(Subscription::of(filter))));
+        let changes = Vec::from_iter(added.chain(wanted.removed.iter().map(|key| (key.as_str().into(), None))));
+        backlog.subscribe(&changes, next_number);
+        for (key, subscription) in &changes {
+            self.routes.subscribe(key, id, subscription.map(|subscription| subscription.options));
         }
         if !wanted.added.is_empty() {
             self.routes.move_to(&wanted.exchange);
@@ -316,6 +319,9 @@ impl Messages {
         match request {
             Request::Hold(_) | Request::Subscribe(_) if store.is_too_much(session, request) => {
                 return Performed::Failed(Status::Full);
+            }
+            Request::Subscribe(wanted) if store.routes.is_busy_for(wanted.added.len()) => {
+                return Performed::Failed(Status::Busy);
             }
             Request::Connect(connect) => return self.connect(store, session, connect, message, out),
             Request::Disconnect(disconnect) => {
@@ -423,7 +429,8 @@ impl Messages {
             }
             (Request::Subscribe(wanted), Some((_, client))) => {
                 let has = |filter: &mqtt::Filter| client.backlog.iter().any(|it| it.has_subscription(&filter.key));
-                if wanted.added.iter().all(has) { Status::Done } else { Status::Full }.into()
+                let failure = if store.is_full(client.user, Account::Sessions) { Status::Full } else { Status::Busy };
+                if wanted.added.iter().all(has) { Status::Done } else { failure }.into()
             }
             (Request::Hold(hold), Some((_, client))) if client.holds.contains(hold) => Status::Done.into(),
             (Request::Hold(hold), _) if store.pending_deletions.contains(&hold.group) => Status::PendingDeletion.into(),
@@ -478,15 +485,15 @@ impl Messages {
         self.act_on_deadline(store, &id);
 
         let mut kept = store.take(&id);
-        if self.awaits_will(store, &id) {
-            // The client is back, so its session must not expire meanwhile.
-            kept.into_iter().for_each(|kept| store.put(id.clone(), Client { left_ms: self.base.now_ms, ..kept }));
-            return Performed::Failed(Status::Busy);
-        }
         if let Some(mut ended) = kept.take_if(|_| connect.clean_start) {
             // An owner that starts over has not ended.
             self.cancel_will(ended.will.take_if(|_| ended.owner.is_some()));
             self.end_client(store, &id, ended);
+        }
+        if self.awaits_will(store, &id) {
+            // The client is back, so its session must not expire meanwhile.
+            kept.into_iter().for_each(|kept| store.put(id.clone(), Client { left_ms: self.base.now_ms, ..kept }));
+            return Performed::Failed(Status::Busy);
         }
         let was_present = kept.is_some();
         let mut client = kept.unwrap_or_default();

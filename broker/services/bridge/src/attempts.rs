@@ -10,6 +10,7 @@ use warren_directory::contain::contain_future;
 use crate::context::Context;
 use crate::definition::{Bridge, Job, Kind};
 use crate::end::Dial;
+use crate::owner::Lease;
 use crate::port::Error;
 use crate::pump::Memory;
 use crate::run::{CLOSE_TIMEOUT, Run};
@@ -61,6 +62,7 @@ impl Run {
     async fn attempts(&self) {
         let (bridge, name) = (&self.assignment.bridge, self.assignment.bridge.connection_name());
         let dial = Dial::of(&self.context, bridge, &name);
+        let mut lease = Lease::of(&self.context.shared, bridge);
         loop {
             let began = Instant::now();
             let attempt = async {
@@ -72,7 +74,14 @@ impl Run {
                     Job::Link(link) => federation::attempt_queue(self, dial, link).await,
                 }
             };
-            let result = contain_future(Box::pin(attempt)).await;
+            let leased = async {
+                lease.renew().await?;
+                tokio::select! {
+                    result = attempt => result,
+                    error = lease.ended() => Err(error),
+                }
+            };
+            let result = contain_future(Box::pin(leased)).await;
             let result = result.unwrap_or_else(|panic| Err(Error::new(format!("it has crashed: {panic}"))));
             let Some(error) = result.err().filter(|_| self.stop.borrow().is_none()) else { return };
             if self.memory.borrow().caution.gives_up() || (error.is_of_message() && bridge.has_remote_source()) {

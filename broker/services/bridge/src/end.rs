@@ -20,7 +20,7 @@ use crate::port::{Command, Error, Event, Local, Message, Port, Result};
 use crate::remote::{Remote, Tenant, dial};
 
 /// The address under which local ends log in and are counted.
-const LOOPBACK: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
+pub(crate) const LOOPBACK: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
 
 pub(crate) struct End {
     side: Side,
@@ -96,8 +96,14 @@ impl<'a> Dial<'a> {
         let check = |user: &str| tenant.map_or(Ok(()), |tenant| tenant.check_local_login(user));
         check(&uri.user)?;
         let (shared, password) = (&self.context.shared, Some(Password(uri.password.clone().into_bytes())));
-        let credentials =
-            Credentials { peer: LOOPBACK, user: uri.user.clone(), password, is_http: false, device: None };
+        let credentials = Credentials {
+            peer: LOOPBACK,
+            user: uri.user.clone(),
+            password,
+            is_http: false,
+            vhost: None,
+            client_id: None,
+        };
         let principal = shared.limits.logins.log_in(shared.metadata.view(), &credentials).await.map_err(|reason| {
             tracing::info!(bridge = self.name, %reason, "the login of a bridge was refused");
             Error::of_peer(ReplyCode::AccessRefused.code(), "ACCESS_REFUSED - Login was refused")

@@ -1,19 +1,27 @@
-//! What a tenant, a user who is no administrator, may put into a shovel or an upstream.
+//! What a tenant, a user who is no administrator, may put into a shovel or an upstream, and for how long its bridge runs.
 
 use std::time::Duration;
 
+use tokio::time::Instant;
+use warren_codec::amqp091::ReplyCode;
 use warren_codec::uri::Uri;
 use warren_machines::auth::{BackendKind, Caller, Denial, Owner, Principal, Question};
 use warren_machines::metadata::{Parameter, View};
 use warren_session::logins::{Logins, Trace};
+use warren_session::session::host::Shared;
 
-use crate::definition::{UPSTREAM, ends};
+use crate::definition::{Bridge, UPSTREAM, ends};
+use crate::end::LOOPBACK;
+use crate::port::Error;
 
 /// The keys of a URI's query that name files of the node.
 const FILE_OPTIONS: [&str; 3] = ["cacertfile", "certfile", "keyfile"];
 
 /// The time for all questions about one parameter: a little more than a backend has for one by default.
 const TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The node's cache spares the backend most of these questions.
+const RENEWAL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Whether the end at a local URI acts as the bridge's owner, without a login.
 pub(crate) fn acts_as(owner: &Principal, uri: &Uri) -> bool {
@@ -86,5 +94,56 @@ impl Check<'_> {
                 format!("{access} access to '{name}' in vhost '{vhost}' refused for user '{user}'")
             }
         })
+    }
+}
+
+/// A tenant's bridge runs only while its owner may enter its virtual host, whomever its ends log in as.
+pub(crate) struct Lease<'a> {
+    shared: &'a Shared,
+    vhost: &'a str,
+    owner: Option<Principal>,
+    renewed: Instant,
+}
+
+impl<'a> Lease<'a> {
+    pub(crate) fn of(shared: &'a Shared, bridge: &'a Bridge) -> Self {
+        Self {
+            shared,
+            vhost: &bridge.vhost,
+            owner: bridge.user.as_ref().map(Owner::principal),
+            renewed: Instant::now(),
+        }
+    }
+
+    pub(crate) async fn renew(&mut self) -> Result<(), Error> {
+        let (Some(owner), limits) = (&self.owner, &self.shared.limits) else { return Ok(()) };
+        let (view, trace) = (self.shared.metadata.view(), &Trace::default());
+        let reason = match limits.logins.ask(view, owner, self.vhost, Question::Vhost(LOOPBACK), trace).await {
+            _ if owner.has_expired((limits.wall_ms)()) => "credential expired",
+            Ok(()) => {
+                self.renewed = Instant::now();
+                return Ok(());
+            }
+            Err(Denial::Failed(_)) if self.renewed.elapsed().as_millis() < limits.logins.grace_ms.into() => {
+                return Ok(());
+            }
+            Err(Denial::Failed(_)) => "its backend gives no answer",
+            Err(_) => "it has no permission",
+        };
+        let text = format!(
+            "access to vhost '{}' refused for user '{}', who owns the bridge: {reason}",
+            self.vhost, owner.name
+        );
+        Err(Error::of_peer(ReplyCode::AccessRefused.code(), &format!("ACCESS_REFUSED - {text}")))
+    }
+
+    pub(crate) async fn ended(&mut self) -> Error {
+        while self.owner.is_some() {
+            tokio::time::sleep(RENEWAL_INTERVAL).await;
+            if let Err(error) = self.renew().await {
+                return error;
+            }
+        }
+        std::future::pending().await
     }
 }

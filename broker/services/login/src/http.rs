@@ -68,8 +68,8 @@ impl Service {
         }
         let mut fields = vec![("username", credentials.user.as_str())];
         fields.extend(password.map(|password| ("password", password)));
-        let device = credentials.device.as_deref();
-        fields.extend(device.into_iter().flat_map(|it| [("vhost", it.vhost.as_str()), ("client_id", &it.client_id)]));
+        fields.extend(credentials.vhost.as_deref().map(|vhost| ("vhost", vhost)));
+        fields.extend(credentials.client_id.as_deref().map(|id| ("client_id", id)));
         let tags = self.request(&self.options.user_url, &fields, trace).await.map_err(|denial| match denial {
             Denial::Disclosed(reason) if password.is_some_and(|password| quotes(&reason, password)) => {
                 Denial::Refused("the service denies it".into())
@@ -84,7 +84,7 @@ impl Service {
             expires_ms: None,
             rights: Rights::Remote(Remote {
                 backend: BackendKind::Http,
-                subject: device.map(|device| (&device.client_id).into()).unwrap_or_default(),
+                subject: credentials.client_id.as_ref().map(String::from).unwrap_or_default(),
                 password: None,
                 allows_resources: false,
                 allows_topics: false,

@@ -222,9 +222,9 @@ impl Gate {
         is_proven: bool,
         trace: &Trace,
     ) -> Result<Principal, Denial> {
-        // Only the HTTP service is told of a device, so for the others a fleet with one password is one login.
-        let device = credentials.device.as_ref().filter(|_| self.kind == BackendKind::Http);
-        let key = self.key((is_proven, &credentials.user, &credentials.password, device), trace);
+        // Only the HTTP service is told of a device and a virtual host, so for the others a fleet with one password is one login.
+        let place = (self.kind == BackendKind::Http).then_some((&credentials.vhost, &credentials.client_id));
+        let key = self.key((is_proven, &credentials.user, &credentials.password, place), trace);
         let line = self.digest(source_of(credentials.peer))[0].into();
         let (backend, credentials, trace) = (Arc::clone(&self.backend), credentials.clone(), trace.clone());
         let call = async move {
@@ -239,7 +239,8 @@ impl Gate {
             true => (self.reviews.acquire().await.ok(), REVIEWS_LINE),
             false => (None, self.digest(&inquiry.user)[0].into()),
         };
-        let (key, backend, trace) = (self.key(&inquiry, trace), Arc::clone(&self.backend), trace.clone());
+        // A review must not share a call that is refused because its user asks too much.
+        let (key, backend, trace) = (self.key((is_review, &inquiry), trace), Arc::clone(&self.backend), trace.clone());
         self.answer(&self.permissions, line, key, Box::pin(async move { backend.ask(&inquiry, &trace).await })).await
     }
 

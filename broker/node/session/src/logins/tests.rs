@@ -81,7 +81,14 @@ impl Node {
         self.logins
             .log_in(
                 &self.view,
-                &Credentials { peer: [10, 0, 0, 1].into(), user: user.into(), password, is_http: false, device: None },
+                &Credentials {
+                    peer: [10, 0, 0, 1].into(),
+                    user: user.into(),
+                    password,
+                    is_http: false,
+                    vhost: None,
+                    client_id: None,
+                },
             )
             .await
     }

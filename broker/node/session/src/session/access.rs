@@ -118,17 +118,17 @@ impl Session {
     /// Refuses unless the user may have the broker publish to this exchange later: with this key, or else with any. Nothing is
     /// checked then, because those messages are confirmed already.
     pub(super) fn allow_forwarded_key(&mut self, exchange: &str, key: Option<&str>) -> Result<(), Refusal> {
-        let key = key.unwrap_or("#");
-        match self.catalog().exchange(&self.vhost, exchange) {
-            None if self.principal.rights == Rights::Local => self.allow(Question::Topic(Access::Write, exchange, key)),
-            _ => self.allow_topic(Access::Write, exchange, key),
+        let (catalog, question) = (self.catalog(), Question::Topic(Access::Write, exchange, key.unwrap_or("#")));
+        // An exchange that does not exist yet may become a topic exchange.
+        if catalog.exchange(&self.vhost, exchange).is_some_and(|it| it.kind != exchange::Kind::Topic)
+            || exchange.is_empty()
+        {
+            return Ok(());
         }
-    }
-
-    /// Whether the user is known to have none of these permissions. No backend is asked.
-    pub fn lacks_all(&mut self, questions: &[Question<&str>]) -> bool {
-        let catalog = self.catalog();
-        questions.iter().all(|question| self.principal.decide(&catalog, &self.vhost, *question) == Some(false))
+        match key.is_none() && self.principal.has_key_limit(&catalog, &self.vhost, exchange) {
+            true => Err(self.refusal(question, &Denial::Refused(String::new()))),
+            false => self.allow(question),
+        }
     }
 
     /// Refuses a message whose `user_id` property names another user, unless the session's user has the tag
@@ -187,9 +187,11 @@ impl Session {
 
     /// `None`: the backend is being asked.
     fn decide(&mut self, question: Question<&str>) -> Option<Result<(), Denial>> {
-        if let (Rights::Scopes(scopes), Question::Topic(..)) = (&self.principal.rights, question)
-            && let Some(at) = scopes.find(&self.vhost, question, self.permissions.topic_scope)
-        {
+        if let (Rights::Scopes(scopes), Question::Topic(..)) = (&self.principal.rights, question) {
+            let escapes = self.permissions.device.as_ref().is_some_and(|device| device.escapes);
+            let Some(at) = scopes.find(&self.vhost, question, escapes, self.permissions.topic_scope) else {
+                return Some(Err(Denial::Refused(String::new())));
+            };
             let likely = std::mem::replace(&mut self.permissions.topic_scope, at);
             self.add_work(if at == likely { 0 } else { at });
             return Some(Ok(()));

@@ -159,7 +159,8 @@ impl Session {
                 user,
                 password,
                 is_http: false,
-                device: self.permissions.device.clone(),
+                vhost: self.permissions.device.as_ref().map(|device| device.vhost.clone()),
+                client_id: self.permissions.device.as_ref().map(|device| device.client_id.clone()),
             },
         );
         match self.limits.logins.known(&catalog, &credentials) {

@@ -8,7 +8,8 @@
 
 use std::collections::BTreeSet;
 
-use warren_machines::auth::{Denial, Question, Rights};
+use warren_machines::auth::{Access, Denial, Question, Rights};
+use warren_proto::record::Outcome;
 
 use super::grants::{Asking, Purpose};
 use super::{Effect, Event, Need, Phase, Reason, Refusal, Session};
@@ -25,9 +26,11 @@ pub(super) struct Review {
     /// review.
     index: u64,
     pub(super) is_outdated: bool,
-    /// When the last review by a server has ended, and when the last one began that has got only answers.
+    /// When the last review by a server has ended, and when the server has last renewed the lease.
     ended_ms: u64,
     renewed_ms: u64,
+    /// Whether the server has failed in the last review. Only a whole review without a failure renews the lease then.
+    has_failed: bool,
     round: Option<Box<Round>>,
     /// The last no of this review. Until there is one, checks add their questions to the round.
     refused: Option<Box<(Question, Denial)>>,
@@ -40,7 +43,6 @@ pub(super) struct Review {
 /// A review by a server.
 #[derive(Default)]
 struct Round {
-    began_ms: u64,
     unasked: BTreeSet<Question>,
     has_failed: bool,
 }
@@ -68,8 +70,11 @@ impl Review {
 }
 
 impl Session {
-    /// Refuses if the user has lost this permission. To be called at [`Event::Review`], for all that the protocol holds.
+    /// Refuses if the user has lost this permission, or all of them. To be called at [`Event::Review`], for all that the protocol holds.
     pub fn review(&mut self, need: Need<'_>) -> Result<(), Refusal> {
+        if self.permissions.review.is_revoked {
+            return Err(Refusal::new(Reason::AccessRefused, "the login is no longer valid"));
+        }
         let checked = self.reviewing(|session| session.check(need));
         checked.or_else(|refusal| if refusal.reason == Reason::AccessRefused { Err(refusal) } else { Ok(()) })
     }
@@ -89,11 +94,6 @@ impl Session {
                 > self.permissions.review.renewed_ms + 2 * self.review_interval_ms() + self.limits.logins.grace_ms
     }
 
-    /// Whether nothing may be done in the user's name any more.
-    pub fn is_revoked(&self) -> bool {
-        self.permissions.review.is_revoked || self.is_lapsed()
-    }
-
     fn review_interval_ms(&self) -> u64 {
         self.permissions.grants.ttl_ms.max(INTERVAL_MS_MIN)
     }
@@ -110,11 +110,11 @@ impl Session {
     pub(super) fn review_ms(&self) -> Option<u64> {
         let review = &self.permissions.review;
         let due_ms = match self.principal.rights {
-            Rights::Local => Some(self.now_ms + POLL_MS),
+            Rights::Local => self.holds_anything().then_some(self.now_ms + POLL_MS),
             Rights::Remote(_) => review.round.is_none().then(|| review.ended_ms + self.review_interval_ms()),
             Rights::All | Rights::Scopes(_) => None,
         };
-        due_ms.filter(|_| self.phase == Phase::Running && self.holds_anything())
+        due_ms.filter(|_| self.phase == Phase::Running)
     }
 
     #[inline]
@@ -140,27 +140,48 @@ impl Session {
             if std::mem::take(&mut self.permissions.review.is_outdated) && !is_deleted {
                 self.check_holdings();
             }
-        } else if self.holds_anything() {
-            let round = Box::new(Round { began_ms: self.now_ms, ..Round::default() });
-            (self.permissions.review.round, self.permissions.review.refused) = (Some(round), None);
+        } else {
+            (self.permissions.review.round, self.permissions.review.refused) = (Some(Box::default()), None);
             self.check_holdings();
             self.continue_review();
-        } else {
-            self.permissions.review.renew(self.now_ms);
         }
     }
 
     fn check_holdings(&mut self) {
         let enter = Question::Vhost(self.endpoints.peer.ip());
         match self.reviewing(|session| session.allow(enter)) {
-            Err(refusal) if self.holds_anything() => {
+            // Each request of a local user is refused by itself.
+            Err(refusal) if self.principal.rights != Rights::Local || self.holds_anything() => {
                 self.permissions.review.is_revoked = true;
                 self.fail(refusal);
             }
             _ => {
                 self.reviewing(|session| session.end_unreadable_consumers(true));
+                self.reviewing(Self::requeue_unreadable);
                 self.events.push_back(Event::Review);
             }
+        }
+    }
+
+    /// Takes back what the client has got without a consumer, or has kept from one, if it may no longer read the queue.
+    fn requeue_unreadable(&mut self) {
+        let mut groups =
+            BTreeSet::from_iter(self.ledgers.by_number.values().flat_map(|ledger| ledger.unacked.groups()));
+        let catalog = self.catalog();
+        groups.retain(|group| {
+            let queue = catalog.queue_by_group(*group);
+            queue.is_some_and(|queue| self.allow(Question::Queue(Access::Read, &queue.name)).is_err())
+        });
+        for ledger in self.ledgers.by_number.values_mut().filter(|_| !groups.is_empty()) {
+            ledger.unacked.take_if(0, u64::MAX, |_, message| {
+                if groups.contains(&message.group)
+                    && !self.consumers.contains_key(&message.consumer)
+                    && !std::mem::replace(&mut message.is_timed_out, true)
+                {
+                    self.queues.settle(Outcome::Release, message.group, message.seq, message.consumer, self.now_ms);
+                }
+                false
+            });
         }
     }
 
@@ -171,16 +192,19 @@ impl Session {
         match round.unasked.pop_first() {
             Some(question) => self.effects.push(Effect::Ask(Box::new(Asking { question, purpose: Purpose::Review }))),
             None => {
-                review.renewed_ms =
-                    if round.has_failed { review.renewed_ms } else { review.renewed_ms.max(round.began_ms) };
-                (review.ended_ms, review.round) = (self.now_ms, None);
+                review.renewed_ms = if round.has_failed { review.renewed_ms } else { self.now_ms };
+                (review.has_failed, review.ended_ms, review.round) = (round.has_failed, self.now_ms, None);
             }
         }
     }
 
     pub(super) fn on_reviewed(&mut self, question: Question, answer: Result<(), Denial>) {
-        let Some(round) = &mut self.permissions.review.round else { return };
+        let review = &mut self.permissions.review;
+        let Some(round) = &mut review.round else { return };
         round.has_failed |= matches!(answer, Err(Denial::Failed(_)));
+        if !round.has_failed && !review.has_failed {
+            review.renewed_ms = self.now_ms;
+        }
         if let Err(denial @ (Denial::Refused(_) | Denial::Disclosed(_))) = answer {
             self.permissions.grants.revoke(question.map(String::as_str));
             self.permissions.review.refused = Some(Box::new((question, denial)));

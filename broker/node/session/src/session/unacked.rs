@@ -65,6 +65,11 @@ impl Unacked {
         message.map(|message| message.consumer).filter(|consumer| *consumer > 0)
     }
 
+    /// The group id of the queue of each unsettled message that has not gone back to it.
+    pub(super) fn groups(&self) -> impl Iterator<Item = u64> {
+        self.entries.iter().filter_map(|(_, message)| message.filter(|it| !it.is_timed_out)).map(|it| it.group)
+    }
+
     /// Adds a delivery. `tag` must be higher than all earlier ones.
     pub(super) fn push(&mut self, tag: u64, message: UnackedMessage) {
         assert!(self.entries.back().is_none_or(|(last, _)| *last < tag), "delivery tags ascend");

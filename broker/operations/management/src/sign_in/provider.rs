@@ -290,7 +290,7 @@ fn renewal_of(api: &Api, call: &Call) -> Option<Renewal> {
 /// Checks the access token like any other, and seals the grant for the page.
 async fn accept(api: &Api, peer: IpAddr, grant: Grant, console_url: String, renewed: Option<SignIn>) -> Handled {
     let (Grant { access_token, refresh_token, id_token }, authn) = (grant, BackendKind::OAuth2);
-    let user = api.admit(api.try_backend(authn, &credentials(peer, "", &access_token)).await?, peer)?;
+    let user = api.admit(api.try_backend(authn, &credentials(peer, None, "", &access_token)).await?, peer)?;
     let (catalog, now_ms, principal) = (api.admin.catalog(), wall_ms(), &user.principal);
     let sign_in = match renewed {
         Some(sign_in) if sign_in.user_key != principal.user_key() => return Err(refused()),

@@ -3,11 +3,11 @@
 use crate::settings::Settings;
 use bytes::Bytes;
 use std::sync::Arc;
-use warren_machines::auth::{self, Access, Device, Identity, Mechanism, PlainCredentials, may_connect_from};
+use warren_machines::auth::{Access, Device, Identity, Mechanism, PlainCredentials, may_connect_from};
 use warren_model::mqtt::topic::Mapping;
 use warren_model::name::RoutingKey;
 use warren_model::types::{ShortStr, Table, Value};
-use warren_session::session::{End, Expect, Need, Request};
+use warren_session::session::{End, Expect, Need, Reason, Refusal, Request};
 
 use super::deliver::WINDOW_MAX;
 use super::job::{Awaits, Progress, Stop, Task};
@@ -235,8 +235,6 @@ impl Connection {
                     self.check_queue(&session_queue(&self.client.id, Qos::AtLeastOnce))?;
                 }
                 let (found, settings) = (self.find_queues()?, Arc::clone(&self.settings));
-                let rights =
-                    [Access::Read, Access::Write].map(|access| auth::Question::Exchange(access, &*settings.exchange));
                 mqtt::Connect {
                     client_id: (&self.client.id).into(),
                     clean_start: self.client.clean_start,
@@ -244,10 +242,12 @@ impl Connection {
                     will_delay_s: connecting.will.as_ref().and_then(|will| will.properties.will_delay_s).unwrap_or(0),
                     is_forced: self.session.now_ms() >= progress.began_ms + TAKEOVER_MS,
                     found,
-                    is_powerless: self.session.lacks_all(&rights),
-                    will_lease: will
-                        .as_ref()
-                        .map(|_| WillLease { exchange: settings.exchange.clone(), ..WillLease::default() }),
+                    is_powerless: self.is_powerless()?,
+                    will_lease: will.as_ref().map(|_| WillLease {
+                        exchange: settings.exchange.clone(),
+                        escapes: settings.topics == Mapping::Exact,
+                        ..WillLease::default()
+                    }),
                     // The session fills it in, and the rest of the lease.
                     user: 0,
                     may_replace: connecting.is_foreign,
@@ -273,6 +273,22 @@ impl Connection {
                 Err(self.pause(progress))
             }
         }
+    }
+
+    /// Whether the user may neither publish nor subscribe.
+    fn is_powerless(&mut self) -> Result<bool, Refusal> {
+        let exchange = self.settings().exchange.clone();
+        let queues = [Qos::AtLeastOnce, Qos::AtMostOnce].map(|qos| session_queue(&self.client.id, qos));
+        for need in
+            [Need::Publish(&exchange, None)].into_iter().chain(queues.iter().map(|it| Need::Queue(Access::Write, it)))
+        {
+            match self.session.check(need) {
+                Err(refusal) if refusal.reason == Reason::Undecided => return Err(refusal),
+                Err(refusal) if refusal.reason == Reason::AccessRefused => {}
+                _ => return Ok(false),
+            }
+        }
+        Ok(true)
     }
 
     /// The [imported](super::imported) queues that have the names of this client's. Whoever gets the client id can read them, or have them deleted.
@@ -322,9 +338,12 @@ impl Connection {
     }
 
     /// Cancels the will if its user has lost the permission for it since CONNECT, was deleted, or has a token that has expired.
+    /// A lease that has lapsed counts only when the will is due.
     pub(super) fn review_will(&mut self) {
         let (Some(key), exchange) = (self.client.will.clone(), self.settings().exchange.clone()) else { return };
-        if self.session.is_revoked() || self.session.review(Need::Publish(&exchange, Some(&key))).is_err() {
+        let has_ended = matches!(self.state, State::Ended | State::Refused(_));
+        if (has_ended && self.session.is_lapsed()) || self.session.review(Need::Publish(&exchange, Some(&key))).is_err()
+        {
             self.client.will = None;
             self.tell_disconnect(false);
         }

@@ -305,8 +305,8 @@ impl Connection {
     /// Writes the packet if there is one, and settles a message that needs no acknowledgement.
     fn transmit(&mut self, message: Waiting, mut publish: Option<&mut Publish>) {
         let exact_id = publish.as_ref().filter(|publish| publish.qos == Qos::ExactlyOnce).map(|it| (it.id, it.dup));
-        if let (Waiting::Stored(_, Handout { is_id_doubtful: true, .. }), Some((id, _))) = (&message, exact_id) {
-            self.send(&Packet::PubRel(id, Code::SUCCESS));
+        if let Waiting::Stored(_, Handout { is_id_doubtful: true, number, .. }) = message {
+            self.send(&Packet::PubRel(id_of(number), Code::SUCCESS));
         }
         let is_written = publish.as_mut().map(|publish| self.write(publish));
         let flight =

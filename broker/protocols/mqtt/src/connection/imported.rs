@@ -8,9 +8,8 @@ use warren_model::types::{Table, Value};
 
 use super::Connection;
 use super::job::{Progress, Stop};
-use super::subscribe::expect_done;
 use crate::codec::{Options, Qos};
-use crate::wire::{self as mqtt, Filter, Hold, Subscription, request::Kind as Question};
+use crate::wire::{self as mqtt, Filter, Hold, Subscription};
 
 /// Reads a binding's arguments. RabbitMQ has none before version 5, where the queue's name has the QoS.
 fn filter_of(bind: &Bind) -> Filter {
@@ -52,7 +51,7 @@ impl Connection {
         if !progress.has_told_store && !bindings.is_empty() {
             let added = Vec::from_iter(bindings.iter().map(filter_of));
             let wanted = mqtt::Subscribe { exchange: self.settings().exchange.clone(), added, removed: Vec::new() };
-            expect_done(&self.ask((self.store, Question::Subscribe(wanted.clone())), None, progress)?)?;
+            self.ask_to_subscribe(self.store, wanted.clone(), progress)?;
             connected.subscriptions.extend(wanted.added);
             progress.has_told_store = true;
         }

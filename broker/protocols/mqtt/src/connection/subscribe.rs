@@ -25,7 +25,7 @@ use super::job::{Awaits, Progress, Stop, Task};
 use super::{Client, Connection};
 use crate::codec::{Code, Fault, Options, Packet, Qos, split_shared};
 use crate::names::{INBOX, session_queue, share_queue};
-use crate::wire::{self as mqtt, Hold, Status, Subscription, answer::Kind as Answer, request::Kind as Question};
+use crate::wire::{self as mqtt, Hold, Status, Subscription, request::Kind as Question};
 
 /// The most subscriptions of a session, and the most shared ones.
 const SUBSCRIPTIONS_MAX: usize = 10_000;
@@ -99,15 +99,6 @@ impl Source {
 fn shared_by(hold: &Hold) -> Option<Subscription> {
     let options = Options::from_byte(hold.options as u8).filter(|_| !hold.filter.is_empty())?;
     Some(Subscription { options, id: hold.subscription_id })
-}
-
-/// The fault for the answer to a change of subscriptions, if it has failed.
-pub(super) fn expect_done(answer: &Answer) -> Result<(), Fault> {
-    match answer {
-        done if *done == Status::Done.into() => Ok(()),
-        full if *full == Status::Full.into() => Err(Fault::new(Code::QUOTA_EXCEEDED, SESSIONS_FULL)),
-        _ => Err(Fault::new(Code::UNAVAILABLE, "the node's inbox cannot be bound to the exchange")),
-    }
 }
 
 impl Subscriptions {
@@ -284,7 +275,21 @@ impl Connection {
         }
         let group = if self.client.is_persistent { self.store } else { self.subscriptions.inbox };
         let changes = mqtt::Subscribe { exchange: self.settings().exchange.clone(), ..changes.clone() };
-        Ok(expect_done(&self.ask((group, Question::Subscribe(changes)), None, progress)?)?)
+        self.ask_to_subscribe(group, changes, progress)
+    }
+
+    pub(super) fn ask_to_subscribe(
+        &mut self,
+        group: u64,
+        changes: mqtt::Subscribe,
+        progress: &mut Progress,
+    ) -> Result<(), Stop> {
+        match self.ask((group, Question::Subscribe(changes)), None, progress)? {
+            done if done == Status::Done.into() => Ok(()),
+            full if full == Status::Full.into() => Err(Fault::new(Code::QUOTA_EXCEEDED, SESSIONS_FULL).into()),
+            busy if busy == Status::Busy.into() && group == self.store => Err(self.pause(progress)),
+            _ => Err(Fault::new(Code::UNAVAILABLE, "the node's inbox cannot be bound to the exchange").into()),
+        }
     }
 
     /// `None` if the filter is too long.

@@ -9,11 +9,15 @@ use std::ops::{Index, IndexMut};
 
 use serde::{Deserialize, Serialize};
 
-use super::Store;
+use super::{Store, StoreMachine};
+use crate::wire::Limits;
 
 /// For a message that the store keeps, and for a name with its places in the indexes.
 pub(super) const MESSAGE_BYTES: u64 = 160;
 const NAME_BYTES: u64 = 160;
+/// For a message's place in a backlog, whose list may be half empty, and for its entry in [`Charges`].
+const COPY_BYTES: u64 = 32;
+const CHARGE_BYTES: u64 = 48;
 /// For a session, and again for its backlog.
 pub(super) const SESSION_BYTES: u64 = 512;
 /// For a subscription beyond its name: its places among the subscribers and in the metadata.
@@ -33,16 +37,32 @@ pub enum Account {
     WillPayloads,
     /// The same for forwarded publishes.
     Forwards,
-    /// The messages that wait for sessions whose policies set no limit. Sessions with the same message share its cost.
+    /// The messages for sessions that drop some at a limit. A user pays once for a message that several of them have.
     Backlog,
     BacklogPayloads,
-    /// Those that wait for the other sessions.
-    LimitedBacklog,
+    /// The same for sessions that refuse messages at a limit.
+    KeptBacklog,
+    KeptPayloads,
+}
+
+/// Whose account a backlog is on.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(super) struct Payer {
+    pub(super) user: u64,
+    pub(super) refuses: bool,
+}
+
+/// The accounts of the backlogs.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Charges {
+    pub(super) accounts: Accounts,
+    /// How often each payer's backlogs have each message.
+    copies: BTreeMap<(u64, Payer), u32>,
 }
 
 /// A number for each [`Account`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Usage([u64; Account::LimitedBacklog as usize + 1]);
+pub struct Usage([u64; Account::KeptPayloads as usize + 1]);
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Accounts {
@@ -78,7 +98,41 @@ impl IndexMut<Account> for Usage {
     }
 }
 
+impl Charges {
+    /// Must be called when a backlog gets the message with this number, whose publish payload has `len` bytes.
+    pub(super) fn add(&mut self, payer: Payer, message: u64, len: u32) {
+        let copies = self.copies.entry((message, payer)).or_default();
+        *copies += 1;
+        self.accounts.add(payer.user, payer.cost(len, *copies == 1));
+    }
+
+    pub(super) fn remove(&mut self, payer: Payer, message: u64, len: u32) {
+        let copies = self.copies.get_mut(&(message, payer)).expect("each copy is charged");
+        *copies -= 1;
+        self.accounts.remove(payer.user, payer.cost(len, *copies == 0));
+        if *copies == 0 {
+            self.copies.remove(&(message, payer));
+        }
+    }
+}
+
+impl Payer {
+    fn cost(self, len: u32, is_only_copy: bool) -> Usage {
+        let [memory, payloads] = match self.refuses {
+            true => [Account::KeptBacklog, Account::KeptPayloads],
+            false => [Account::Backlog, Account::BacklogPayloads],
+        };
+        let once = u64::from(is_only_copy);
+        Usage::of([(memory, COPY_BYTES + once * (MESSAGE_BYTES + CHARGE_BYTES)), (payloads, once * u64::from(len))])
+    }
+}
+
 impl Accounts {
+    /// Whether the user must add nothing to this account of memory.
+    pub(super) fn is_full(&self, user: u64, account: Account, limits: &Limits) -> bool {
+        self.total[account] >= limits.memory || self.of(user, account) >= limits.user_memory
+    }
+
     pub(super) fn of(&self, user: u64, account: Account) -> u64 {
         self.users.get(&user).map_or(0, |usage| usage[account])
     }
@@ -103,8 +157,15 @@ impl Accounts {
 }
 
 impl Store {
-    /// Whether the user must add nothing to this account of memory.
     pub(super) fn is_full(&self, user: u64, account: Account) -> bool {
-        self.accounts.total[account] >= self.limits.memory || self.accounts.of(user, account) >= self.limits.user_memory
+        self.accounts.is_full(user, account, &self.limits)
+    }
+}
+
+impl StoreMachine {
+    /// The sums of all users.
+    pub(super) fn usage(&self) -> Usage {
+        let (own, backlogs) = (self.store.accounts.total, self.messages.charges.accounts.total);
+        Usage(std::array::from_fn(|at| own.0[at] + backlogs.0[at]))
     }
 }

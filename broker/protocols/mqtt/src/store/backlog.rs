@@ -6,8 +6,8 @@
 //!      └──────────────────────────────────────────────────┘
 //! ```
 //!
-//! A delivery's packet id follows from its number, so every connection uses the same one. What was sent neither expires nor is
-//! dropped: the client may hold its packet id, and would take the next message with that id for a repeat.
+//! A delivery's packet id follows from its number, so every connection uses the same one. What was sent does not expire, and
+//! only a full account drops it. The client may hold its packet id, so that is released before it is used again.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -18,7 +18,7 @@ use warren_model::name::{ClientId, RoutingKey};
 use warren_proto::record::{Exit, SessionId};
 
 use super::Store;
-use super::accounts::{self, Account, FILTER_BYTES, MESSAGE_BYTES, SESSION_BYTES, Usage};
+use super::accounts::{self, Account, FILTER_BYTES, Payer, SESSION_BYTES};
 use super::messages::Messages;
 use super::retained::PAGE_KEYS;
 use crate::names::{SESSION_IDS, session_queue};
@@ -30,15 +30,14 @@ const SENT_BYTES_MAX: u64 = 4 << 20;
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct Backlog {
     subscriptions: BTreeMap<RoutingKey, Subscription>,
-    /// While there are any, no waiting message is sent.
+    /// They go before the waiting messages that are younger than their subscriptions.
     lookups: VecDeque<Lookup>,
     /// The memory of both.
     filter_bytes: u64,
     waiting: VecDeque<Item>,
-    /// Of the waiting messages: the size of their bodies, and their shares of memory and of publish payloads.
+    /// The size of the waiting messages' bodies.
     size: u64,
-    memory: u64,
-    payloads: u64,
+    payer: Payer,
     /// When the first waiting message has expired, in milliseconds since 1970.
     head_expires_ms: Option<u64>,
     /// Ascending by number.
@@ -65,8 +64,6 @@ pub(super) struct Item {
     pub(super) message: u64,
     /// For a retained message of a new subscription: its Subscription Identifier, or 0.
     subscription_id: u32,
-    /// How many sessions share the message's cost.
-    sharers: u16,
     pub(super) qos: Qos,
     is_retained: bool,
 }
@@ -114,18 +111,8 @@ impl Policy {
 }
 
 impl Item {
-    /// A message that this many sessions get.
-    pub(super) fn new(message: u64, qos: Qos, sharers: usize) -> Self {
-        let sharers = u16::try_from(sharers).unwrap_or(u16::MAX);
-        Self { message, subscription_id: 0, sharers, qos, is_retained: false }
-    }
-
-    /// The size of its body, its share of memory, and its share of the publish payload.
-    fn cost(self, messages: &Messages) -> [u64; 3] {
-        let (kept, sharers) = (messages.get(self.message), u64::from(self.sharers));
-        // A list may be half empty.
-        let memory = 2 * 16 + MESSAGE_BYTES / sharers;
-        [kept.size.into(), memory, u64::from(kept.log_ref.len) / sharers]
+    pub(super) fn new(message: u64, qos: Qos) -> Self {
+        Self { message, subscription_id: 0, qos, is_retained: false }
     }
 }
 
@@ -143,25 +130,31 @@ impl Backlog {
         self.subscriptions.contains_key(key)
     }
 
-    /// Adds or replaces a subscription, or removes it. It gets the retained messages below `next_number`.
-    pub(super) fn subscribe(&mut self, key: &RoutingKey, subscription: Option<Subscription>, next_number: u64) {
-        let was_known = match subscription {
-            Some(subscription) => self.subscriptions.insert(key.clone(), subscription).is_some(),
-            None => self.subscriptions.remove(key).is_some(),
-        };
-        let mut count = [was_known, subscription.is_some()].map(usize::from);
-        let handling = subscription.map(|subscription| subscription.options.retain_handling);
-        let wants_retained = handling == Some(0) || (handling == Some(1) && !was_known);
-        if was_known && (wants_retained || subscription.is_none()) {
-            let at = self.lookups.iter().position(|lookup| lookup.key == *key);
-            count[0] += usize::from(at.and_then(|at| self.lookups.remove(at)).is_some());
+    /// Adds, replaces or removes subscriptions. New ones get the retained messages below `next_number`.
+    pub(super) fn subscribe(&mut self, changes: &[(RoutingKey, Option<Subscription>)], next_number: u64) {
+        // The filters whose lookups end, each with whether a new one begins.
+        let mut renewed = BTreeMap::new();
+        for (key, subscription) in changes {
+            let was_known = match subscription {
+                Some(subscription) => self.subscriptions.insert(key.clone(), *subscription).is_some(),
+                None => self.subscriptions.remove(key).is_some(),
+            };
+            self.filter_bytes += filter_bytes(key) * u64::from(subscription.is_some());
+            self.filter_bytes -= filter_bytes(key) * u64::from(was_known);
+            let handling = subscription.map(|subscription| subscription.options.retain_handling);
+            if matches!((handling, was_known), (None | Some(0), _) | (Some(1), false)) {
+                renewed.insert(key, handling.is_some() && next_number > 0);
+            }
         }
-        if wants_retained && next_number > 0 {
+        self.lookups.retain(|lookup| {
+            let has_ended = renewed.contains_key(&lookup.key);
+            self.filter_bytes -= filter_bytes(&lookup.key) * u64::from(has_ended);
+            !has_ended
+        });
+        for (key, _) in changes.iter().filter(|(key, _)| renewed.remove(key) == Some(true)) {
             self.lookups.push_back(Lookup { key: key.clone(), from: RoutingKey::default(), before: next_number });
-            count[1] += 1;
+            self.filter_bytes += filter_bytes(key);
         }
-        self.filter_bytes =
-            self.filter_bytes + filter_bytes(key) * count[1] as u64 - filter_bytes(key) * count[0] as u64;
     }
 
     /// How many messages wait, the size of their bodies, and how many deliveries are unfinished.
@@ -201,29 +194,31 @@ impl Backlog {
         self.policy.as_ref()?.expires_ms
     }
 
-    pub(super) fn usage(&self, has_owner: bool) -> Usage {
-        let sent = if has_owner { 0 } else { self.sent.len() as u64 * MESSAGE_BYTES };
-        let mut usage = Usage::of([(Account::Sessions, SESSION_BYTES + self.filter_bytes + sent)]);
-        match self.own_limits() {
-            Some(_) => usage[Account::LimitedBacklog] = self.memory,
-            None => (usage[Account::Backlog], usage[Account::BacklogPayloads]) = (self.memory, self.payloads),
-        }
-        usage
+    /// What it adds to the account for sessions.
+    pub(super) fn memory(&self) -> u64 {
+        SESSION_BYTES + self.filter_bytes
     }
 
-    /// The limits for the number and the size of its messages, if its policy replaces the default ones.
-    fn own_limits(&self) -> Option<[Option<u64>; 2]> {
-        let limits = self.policy.as_ref().map(|policy| [policy.len_max, policy.bytes_max]);
-        limits.filter(|limits| *limits != [None; 2] || self.refuses())
+    /// Puts its messages on the accounts, which a snapshot leaves out. Returns false if one of them is missing.
+    pub(super) fn finish_restore(&self, messages: &mut Messages) -> bool {
+        self.items().all(|item| {
+            messages.find(item.message).is_some().then(|| messages.charge(self.payer, item.message)).is_some()
+        })
+    }
+
+    /// Its policy's limits for the number and the size of its waiting messages.
+    fn own_limits(&self) -> [Option<u64>; 2] {
+        self.policy.as_ref().map_or([None; 2], |policy| [policy.len_max, policy.bytes_max])
     }
 
     pub(super) fn has_own_limits(&self) -> bool {
-        self.own_limits().is_some()
+        self.own_limits() != [None; 2]
     }
 
     /// Those in force while it is absent.
     pub(super) fn limits(&self, defaults: &Limits) -> [Option<u64>; 2] {
-        self.own_limits().unwrap_or([Some(defaults.absent_len), Some(defaults.absent_bytes)])
+        let [len_max, bytes_max] = self.own_limits();
+        [len_max.or(Some(defaults.absent_len)), bytes_max.or(Some(defaults.absent_bytes))]
     }
 
     /// Whether it refuses messages when it is full.
@@ -232,9 +227,34 @@ impl Backlog {
     }
 
     /// Whether a message with a body of this size would have to wait, and exceed a limit.
-    pub(super) fn is_full(&self, size: u32, defaults: &Limits) -> bool {
+    pub(super) fn is_full(&self, size: u32, messages: &Messages, limits: &Limits) -> bool {
         let goes_at_once = self.waiting.is_empty() && self.lookups.is_empty() && self.has_credit();
-        !goes_at_once && self.exceeds(self.limits(defaults), [1, size.into()])
+        let (accounts, user) = (&messages.charges.accounts, self.payer.user);
+        let has_no_room = || {
+            accounts.is_full(user, Account::KeptBacklog, limits)
+                || accounts.of(user, Account::KeptPayloads) >= limits.user_bytes
+        };
+        !goes_at_once && (self.exceeds(self.limits(limits), [1, size.into()]) || (self.refuses() && has_no_room()))
+    }
+
+    /// How much a full account can take from it, as a number of messages or of bytes; 0 only if that is nothing.
+    pub(super) fn weight(&self, account: Account, has_owner: bool) -> u64 {
+        let sent = self.sent.iter().take_while(|_| !has_owner).filter(|sent| sent.item.is_some());
+        let len = (self.waiting.len() + sent.count()) as u64;
+        match account {
+            _ if self.payer.refuses => 0,
+            Account::BacklogPayloads => len + self.size + if has_owner { 0 } else { self.sent_bytes },
+            _ => len,
+        }
+    }
+
+    /// Drops its oldest waiting message, or else all that were sent. It must have a [weight](Backlog::weight).
+    pub(super) fn shed(&mut self, messages: &mut Messages) {
+        if self.waiting.is_empty() {
+            self.dropped += self.items().count() as u64;
+            self.remove_sent(Exit::MaxLen, messages, |_, _| true);
+        }
+        self.drop_head(Reason::MaxLen, messages);
     }
 
     fn exceeds(&self, [len_max, bytes_max]: [Option<u64>; 2], [more_len, more_size]: [u64; 2]) -> bool {
@@ -250,7 +270,8 @@ impl Backlog {
     /// Adds a message at the end, as a new holder of it.
     pub(super) fn push(&mut self, item: Item, messages: &mut Messages) {
         messages.share(item.message);
-        self.count(item, messages, |sum, cost| sum + cost);
+        messages.charge(self.payer, item.message);
+        self.size += u64::from(messages.get(item.message).size);
         self.waiting.push_back(item);
     }
 
@@ -272,21 +293,18 @@ impl Backlog {
 
     fn pop(&mut self, messages: &Messages) -> Option<Item> {
         let item = self.waiting.pop_front()?;
-        self.count(item, messages, |sum, cost| sum - cost);
+        self.size -= u64::from(messages.get(item.message).size);
         if self.waiting.len() < self.waiting.capacity() / 4 {
             self.waiting.shrink_to(2 * self.waiting.len());
         }
         Some(item)
     }
 
-    fn count(&mut self, item: Item, messages: &Messages, by: fn(u64, u64) -> u64) {
-        let sums = [&mut self.size, &mut self.memory, &mut self.payloads];
-        sums.into_iter().zip(item.cost(messages)).for_each(|(sum, cost)| *sum = by(*sum, cost));
-    }
-
     /// Drops the first waiting message.
-    pub(super) fn drop_head(&mut self, reason: Reason, messages: &mut Messages) {
-        self.pop(messages).into_iter().for_each(|item| self.discard(item.message, reason, messages));
+    fn drop_head(&mut self, reason: Reason, messages: &mut Messages) {
+        let Some(item) = self.pop(messages) else { return };
+        messages.refund(self.payer, item.message);
+        self.discard(item.message, reason, messages);
     }
 
     /// Ends a holder, or makes a dead letter of it if the policy has an exchange for that.
@@ -304,13 +322,13 @@ impl Backlog {
     /// entry has had too few steps left for that.
     pub(super) fn serve(
         &mut self,
-        (id, owner): (&ClientId, Option<SessionId>),
+        (id, user, owner): (&ClientId, u64, Option<SessionId>),
         messages: &mut Messages,
         store: &Store,
     ) -> bool {
-        self.follow_policies(id, messages, store);
-        let limits = if owner.is_none() { Some(self.limits(&store.limits)) } else { self.own_limits() };
-        let limits = limits.filter(|_| !self.refuses()).unwrap_or_default();
+        self.follow_policies((id, user), messages, store);
+        let limits = if owner.is_none() { self.limits(&store.limits) } else { self.own_limits() };
+        let limits = if self.refuses() { [None; 2] } else { limits };
         // A lookup that finds nothing takes turns with the other sessions.
         for step in 0.. {
             self.head_expires_ms = self.waiting.front().and_then(|item| self.expiry_of(*item, messages));
@@ -326,7 +344,9 @@ impl Backlog {
                 _ if has_expired => self.drop_head(Reason::Expired, messages),
                 None => self.drop_head(Reason::MaxLen, messages),
                 Some(session) => {
-                    let item = if self.lookups.is_empty() { self.pop(messages) } else { self.look_up(messages, store) };
+                    let before = self.lookups.front().map_or(u64::MAX, |lookup| lookup.before);
+                    let is_older = self.waiting.front().is_some_and(|item| item.message < before);
+                    let item = if is_older { self.pop(messages) } else { self.look_up(messages, store) };
                     item.into_iter().for_each(|item| self.send(session, item, messages));
                 }
             }
@@ -334,12 +354,20 @@ impl Backlog {
         true
     }
 
-    pub(super) fn follow_policies(&mut self, id: &ClientId, messages: &mut Messages, store: &Store) {
+    /// Takes over the latest policies, and moves to the account that they and its user ask for.
+    pub(super) fn follow_policies(&mut self, (id, user): (&ClientId, u64), messages: &mut Messages, store: &Store) {
         if std::mem::replace(&mut self.policy_version, messages.base.config_version) != self.policy_version {
             let queue = session_queue(id, Qos::AtLeastOnce);
             let policy = Policy::of(store.policies.settings(&queue), &queue);
             self.policy = (policy != Policy::default()).then(|| Box::new(policy));
             messages.spend(store.policies.count());
+        }
+        let payer = Payer { user, refuses: self.refuses() };
+        let former = std::mem::replace(&mut self.payer, payer);
+        for item in self.items().take_while(|_| former != payer) {
+            messages.refund(former, item.message);
+            messages.charge(payer, item.message);
+            messages.spend(1);
         }
     }
 
@@ -369,7 +397,8 @@ impl Backlog {
         }
         let found = found?;
         messages.share(found.message);
-        let item = Item::new(found.message, found.qos.min(subscription.options.qos), 1);
+        messages.charge(self.payer, found.message);
+        let item = Item::new(found.message, found.qos.min(subscription.options.qos));
         Some(Item { subscription_id: subscription.id, is_retained: true, ..item })
     }
 
@@ -390,7 +419,7 @@ impl Backlog {
             qos: item.qos,
             retained_for: item.is_retained.then_some(item.subscription_id),
             is_repeat: sent.is_repeat,
-            is_id_doubtful: sent.number <= self.doubtful_upto && !sent.is_repeat,
+            is_id_doubtful: sent.number <= self.doubtful_upto,
         };
         handout.to_effect(session, messages.get(item.message).log_ref)
     }
@@ -409,6 +438,7 @@ impl Backlog {
         let item = self.sent[at].item.take()?;
         self.sent_bytes -= u64::from(messages.get(item.message).log_ref.len);
         messages.end_delivery(item.message);
+        messages.refund(self.payer, item.message);
         Some(item)
     }
 
@@ -428,12 +458,14 @@ impl Backlog {
             }
         }
         self.credit = settle.credit;
-        while let (Some(after), Some(last)) = (settle.unsent_after, self.sent.back())
+        while let (Some(after), Some(last)) = (settle.unsent_after, self.sent.back().copied())
             && (last.number > after && !last.is_repeat)
             && let Some(item) = self.finish(self.sent.len() - 1, messages)
         {
             self.sent.pop_back();
-            self.count(item, messages, |sum, cost| sum + cost);
+            self.last_delivery -= u64::from(self.last_delivery == last.number);
+            messages.charge(self.payer, item.message);
+            self.size += u64::from(messages.get(item.message).size);
             self.waiting.push_front(item);
         }
         if self.sent.is_empty() {
@@ -453,14 +485,14 @@ impl Backlog {
         self.sent.iter_mut().for_each(|sent| sent.is_repeat = true);
     }
 
-    /// Removes these deliveries. Of one with QoS 2 the number stays, so that the client is told to release its packet id.
+    /// Removes these deliveries. If the client may hold a packet id, the number stays, so that it is told to release that.
     fn remove_sent(&mut self, exit: Exit, messages: &mut Messages, is_gone: impl Fn(Item, LogRef) -> bool) {
         for at in (0..self.sent.len()).rev() {
             if self.sent[at].item.is_some_and(|item| is_gone(item, messages.get(item.message).log_ref))
                 && let Some(item) = self.finish(at, messages)
             {
                 messages.release(item.message, exit);
-                if item.qos < Qos::ExactlyOnce {
+                if item.qos < Qos::ExactlyOnce && self.sent[at].number > self.doubtful_upto {
                     self.sent.remove(at);
                 }
             }
@@ -471,7 +503,8 @@ impl Backlog {
     pub(super) fn remove(&mut self, exit: Exit, messages: &mut Messages, is_gone: impl Fn(LogRef) -> bool) -> bool {
         for item in std::mem::take(&mut self.waiting) {
             if is_gone(messages.get(item.message).log_ref) {
-                self.count(item, messages, |sum, cost| sum - cost);
+                self.size -= u64::from(messages.get(item.message).size);
+                messages.refund(self.payer, item.message);
                 messages.release(item.message, exit);
             } else {
                 self.waiting.push_back(item);

@@ -111,7 +111,7 @@ impl Messages {
             let Some(mut client) = (qos > Qos::AtMostOnce).then(|| store.take(&id)).flatten() else { continue };
             // A client that has come back as another user, or with a clean session, has not got this subscription.
             let subscriber = client.backlog.as_deref_mut().filter(|backlog| backlog.is_restored());
-            subscriber.into_iter().for_each(|backlog| backlog.push(Item::new(message, qos, saved.copies.len()), self));
+            subscriber.into_iter().for_each(|backlog| backlog.push(Item::new(message, qos), self));
             self.serve(store, id, client);
         }
         match saved.is_unmatched {

@@ -1,18 +1,20 @@
 //! The leader of a store tells the metadata of its filters, deletes the queues that no session holds, cancels the wills
 //! of users who have lost their permissions, and writes old messages again.
 
-use crate::names::POLL_MS;
 use tokio::sync::oneshot::{Receiver, error::TryRecvError};
 use warren_cluster::group::Error;
-use warren_machines::auth::{Access, Principal, Question};
+use warren_machines::auth::{Access, Device};
 use warren_machines::base::MessageMachine;
-use warren_machines::metadata::{Change, Destination, Outcome};
+use warren_machines::metadata::{Catalog, Change, Destination, Outcome, TopicPermissions};
+use warren_model::name::ClientId;
 use warren_proto::record::{BatchWriter, Command, SessionId};
 use warren_replicas::queue::Driver;
 use warren_replicas::queue::replica::QueueReplica;
 
+use super::letters::Will;
 use super::{Store, StoreMachine};
 use crate::metrics::METRICS;
+use crate::names::POLL_MS;
 use crate::wire::{CancelWill, Checked, Numbers, Rewrite, WillLease, request::Kind as Request};
 
 /// The leader asks for this many deletions at once, and looks after this interval which of them were made.
@@ -148,17 +150,29 @@ impl Driver for Upkeep {
             checked.unbound.extend(catalog.queue(vhost, name).filter(|_| is_unbound).map(|queue| queue.group));
             checked.last = number;
         }
-        let is_forbidden = |WillLease { exchange, local_user, .. }: &WillLease| {
-            let question = Question::Exchange(Access::Write, exchange.as_str());
-            let decide = |name: &String| Principal::local(name.as_str().into()).decide(&catalog, vhost, question);
-            has_lease && local_user.as_ref().and_then(decide) == Some(false)
-        };
-        let wills = store.wills_before(now_ms + WILL_LEAD_MS).filter(|(.., lease)| is_forbidden(lease));
+        let wills = store.wills_before(now_ms + WILL_LEAD_MS);
         let wills = Vec::from_iter(
-            wills.map(|(id, number, _)| Request::CancelWill(CancelWill { client_id: id.into(), number })),
+            wills
+                .filter(|(id, will)| has_lease && is_forbidden(&catalog, vhost, id, will))
+                .map(|(id, will)| Request::CancelWill(CancelWill { client_id: id.into(), number: will.message })),
         );
         for request in deleted.into_iter().chain((checked.last > 0).then_some(Request::Checked(checked))).chain(wills) {
             replica.submit(request.to_system_batch());
         }
     }
+}
+
+/// Whether the will is a local user's, who may no longer publish it.
+fn is_forbidden(catalog: &Catalog, vhost: &str, id: &ClientId, will: &Will) -> bool {
+    let WillLease { exchange, local_user: Some(user), escapes, .. } = &will.lease else { return false };
+    let device = Device { client_id: id.clone(), vhost: vhost.to_owned(), escapes: *escapes };
+    let allows_key = |topics: &TopicPermissions| {
+        topics.of_client(user, vhost, &device).as_ref().unwrap_or(topics).allows(
+            Access::Write,
+            exchange,
+            &will.summary.key,
+        )
+    };
+    !catalog.permission(user, vhost).is_some_and(|permission| permission.allows(Access::Write, exchange))
+        || catalog.topic_permissions(user, vhost).is_some_and(|topics| !allows_key(topics))
 }

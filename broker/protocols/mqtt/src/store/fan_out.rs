@@ -1,12 +1,11 @@
 //! Gives messages to the persistent sessions that subscribe to them.
 //!
 //! A message for a whole fleet is one command, and each session gets a reference to it. One entry does a bounded amount of
-//! that. While messages are left, the leader writes only ticks, so publishers wait and the thread's other queues do not.
+//! that. While messages are left, the leader holds publishes back, so other requests and the thread's other queues go on.
 
-use std::collections::BinaryHeap;
+use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
 
 use serde::{Deserialize, Serialize};
-use warren_machines::base::Reason;
 use warren_model::exchange::patterns;
 use warren_model::mqtt::Qos;
 use warren_model::name::ClientId;
@@ -17,6 +16,7 @@ use super::backlog::Item;
 use super::messages::{Messages, Summary};
 use super::{Client, Store};
 use crate::names::is_hidden;
+use crate::wire::Limits;
 
 /// A full account is relieved of this part of its limit at once, because that looks at all sessions.
 const RELIEF: u64 = 32;
@@ -28,6 +28,12 @@ pub(super) struct Unmatched {
     pub(super) summary: Summary,
     /// Its publisher was refused, so sessions that refuse it go without.
     pub(super) is_refused: bool,
+}
+
+impl Client {
+    fn keeps(&self, qos: Qos, limits: &Limits) -> bool {
+        qos > Qos::AtMostOnce || self.owner.is_some() || limits.keeps_qos_0
+    }
 }
 
 impl Store {
@@ -47,27 +53,22 @@ impl Store {
         (found, steps)
     }
 
-    fn is_kept_for(&self, client: &Client, qos: Qos) -> bool {
-        qos > Qos::AtMostOnce || client.owner.is_some() || self.limits.keeps_qos_0
-    }
-
     /// Whether one of a message's sessions is full, and has a policy to refuse it.
-    pub(super) fn is_refused(&self, message: &Summary) -> bool {
+    pub(super) fn is_refused(&self, message: &Summary, messages: &Messages) -> bool {
         let refuses = |(id, qos): &(ClientId, Qos)| {
             let client = &self.clients[id];
             let mut refusing = client.backlog.iter().filter(|backlog| backlog.refuses());
-            self.is_kept_for(client, *qos) && refusing.any(|backlog| backlog.is_full(message.size, &self.limits))
+            client.keeps(*qos, &self.limits)
+                && refusing.any(|backlog| backlog.is_full(message.size, messages, &self.limits))
         };
         self.refusing > 0 && self.receivers(message).0.iter().any(refuses)
     }
 }
 
 impl Messages {
-    /// Whether no session may get another message. Only sessions whose policies replace the default limits lead to that.
+    /// Whether no session may get another message, because too many dead letters of sessions wait for their queues.
     pub(super) fn is_overfull(&self, store: &Store) -> bool {
-        let dead_letters = self.base.dead_letters_len() - store.letters.len() as u64;
-        store.accounts.total[Account::Backlog] + store.accounts.total[Account::LimitedBacklog] >= store.limits.memory
-            || dead_letters >= self.base.config.bounds.dead_letters_max.into()
+        self.base.dead_letters_len() - store.letters.len() as u64 >= self.base.config.bounds.dead_letters_max.into()
     }
 
     /// Has a holder of a message matched after the command that is being applied.
@@ -86,60 +87,76 @@ impl Messages {
             && let Some(Unmatched { message, summary, is_refused }) = store.unmatched.pop_front()
         {
             let (receivers, steps) = store.receivers(&summary);
+            let mut users = BTreeSet::new();
             for (id, qos) in &receivers {
-                let mut client = store.take(id).expect("a subscription ends with its session");
-                let (is_kept, user) = (store.is_kept_for(&client, *qos), client.user);
+                let client = store.clients.get_mut(id).expect("a subscription ends with its session");
+                if !client.keeps(*qos, &store.limits) {
+                    client.backlog.iter_mut().for_each(|backlog| backlog.pass_over(message, false, self));
+                    continue;
+                }
+                let mut client = store.take(id).expect("it is there");
                 let backlog = client.backlog.as_deref_mut().expect("a subscriber has a backlog");
-                backlog.follow_policies(id, self, store);
-                let is_full = backlog.is_full(summary.size, &store.limits);
-                if is_kept && is_full && is_refused && backlog.refuses() {
+                backlog.follow_policies((id, client.user), self, store);
+                let is_full = backlog.is_full(summary.size, self, &store.limits);
+                if is_full && is_refused && backlog.refuses() {
                     backlog.pass_over(message, true, self);
-                } else if !is_kept || (is_full && *qos == Qos::AtMostOnce && !backlog.has_own_limits()) {
+                } else if is_full && *qos == Qos::AtMostOnce && !backlog.has_own_limits() {
                     backlog.pass_over(message, false, self);
                 } else {
-                    backlog.push(Item::new(message, *qos, receivers.len()), self);
+                    backlog.push(Item::new(message, *qos), self);
                 }
+                users.insert(client.user);
                 self.serve(store, id.clone(), client);
-                let limits =
-                    [(Account::Backlog, store.limits.user_memory), (Account::BacklogPayloads, store.limits.user_bytes)];
-                limits.into_iter().for_each(|(account, limit)| self.relieve(store, Some(user), account, limit));
             }
-            // The other half is for sessions that have limits of their own.
-            self.relieve(store, None, Account::Backlog, store.limits.memory / 2);
+            for user in users {
+                self.relieve(store, Some(user), Account::Backlog, store.limits.user_memory);
+                self.relieve(store, Some(user), Account::BacklogPayloads, store.limits.user_bytes);
+            }
+            self.relieve(store, None, Account::Backlog, store.limits.memory);
             self.spend(1 + steps);
             self.release(message, if receivers.is_empty() { Exit::NoRoute } else { Exit::Acknowledged });
         }
     }
 
-    /// If a user's account or the store's exceeds its limit, its longest backlogs drop their oldest messages.
+    /// If a user's account or the store's exceeds its limit, the longest backlogs of the users who take most drop messages.
     fn relieve(&mut self, store: &mut Store, user: Option<u64>, account: Account, limit: u64) {
-        let used = user.map_or(store.accounts.total[account], |user| store.accounts.of(user, account));
-        if used <= limit {
+        let used = |messages: &Self, user: Option<u64>| {
+            let accounts = &messages.charges.accounts;
+            user.map_or(accounts.total[account], |user| accounts.of(user, account))
+        };
+        if used(self, user) <= limit {
             return;
         }
-        let weight = |client: &Client| client.backlog.as_ref().map_or(0, |backlog| backlog.usage(true)[account]);
-        let own = store.clients.iter().filter(|(_, client)| user.is_none_or(|user| client.user == user));
-        let mut longest =
-            BinaryHeap::from_iter(own.filter(|(_, it)| weight(it) > 0).map(|(id, it)| (weight(it), id.clone())));
-        let mut excess = used - limit + limit / RELIEF;
-        while excess > 0
-            && let Some((before, id)) = longest.pop()
-        {
-            let mut client = store.take(&id).expect("no session has ended meanwhile");
-            let wanted = before - excess.min(before.div_ceil(8));
-            while weight(&client) > wanted {
-                client.backlog.iter_mut().for_each(|backlog| backlog.drop_head(Reason::MaxLen, self));
+        self.spend(store.clients.len() / patterns::SEARCH_STEPS);
+        let weight = |it: &Client| it.backlog.as_ref().map_or(0, |backlog| backlog.weight(account, it.owner.is_some()));
+        let mut longest = BTreeMap::<u64, BinaryHeap<_>>::new();
+        for (id, client) in &store.clients {
+            if user.is_none_or(|user| client.user == user) && weight(client) > 0 {
+                longest.entry(client.user).or_default().push((weight(client), id.clone()));
             }
-            excess = excess.saturating_sub(before - weight(&client));
-            longest.extend(Some((weight(&client), id.clone())).filter(|(weight, _)| *weight > 0));
-            self.serve(store, id, client);
+        }
+        let mut heaviest = BinaryHeap::from_iter(longest.keys().map(|user| (used(self, Some(*user)), *user)));
+        let is_over = |messages: &Self| used(messages, user) > limit - limit / RELIEF;
+        while is_over(self)
+            && let Some((_, payer)) = heaviest.pop()
+        {
+            let own = longest.get_mut(&payer).expect("each of these users has a list");
+            let Some((before, id)) = own.pop() else { continue };
+            let mut client = store.take(&id).expect("no session has ended meanwhile");
+            while weight(&client) > before - before.div_ceil(8) && is_over(self) {
+                client.backlog.iter_mut().for_each(|backlog| backlog.shed(self));
+                self.spend(1);
+            }
+            self.serve(store, id.clone(), client);
+            own.extend(Some((weight(&store.clients[&id]), id)).filter(|(weight, _)| *weight > 0));
+            heaviest.push((used(self, Some(payer)), payer));
         }
     }
 
     /// Serves a session that was [taken](Store::take), and puts it back.
     pub(super) fn serve(&mut self, store: &mut Store, id: ClientId, mut client: Client) {
         if let Some(backlog) = client.backlog.as_deref_mut()
-            && !backlog.serve((&id, client.owner), self, store)
+            && !backlog.serve((&id, client.user, client.owner), self, store)
             && !std::mem::replace(&mut backlog.is_due, true)
         {
             store.due.push_back(id.clone());

@@ -96,11 +96,11 @@ impl Store {
         }
     }
 
-    /// The wills that wait for their delays, and that are due before this time, each with its client id and its number.
-    pub fn wills_before(&self, time_ms: u64) -> impl Iterator<Item = (&ClientId, u64, &WillLease)> {
+    /// The wills that wait for their delays, and that are due before this time, each with its client id.
+    pub(super) fn wills_before(&self, time_ms: u64) -> impl Iterator<Item = (&ClientId, &Will)> {
         let due = self.deadlines.iter().take_while(move |(due_ms, _)| *due_ms < time_ms);
         let absent = due.filter(|(_, id)| self.clients[id].owner.is_none());
-        absent.filter_map(|(_, id)| self.clients[id].will.as_ref().map(|will| (id, will.message, &will.lease)))
+        absent.filter_map(|(_, id)| self.clients[id].will.as_deref().map(|will| (id, will)))
     }
 
     /// A will that is kept will be sent, so this is the only time at which it can be refused.
@@ -140,7 +140,7 @@ impl Messages {
         // A salvage may have missed the Connect or a Release, and the publish was confirmed.
         if self.base.salvage_since.is_none() {
             let is_unkept = summary.retain && !self.may_retain(store, user, log_ref, &summary);
-            is_refused = store.is_refused(&summary);
+            is_refused = store.is_refused(&summary, self);
             let is_full = store.is_full(user, Account::Forwards)
                 || self.is_overfull(store)
                 || (summary.qos > Qos::AtMostOnce && (is_unkept || is_refused));

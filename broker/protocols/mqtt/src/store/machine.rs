@@ -11,7 +11,7 @@ use warren_proto::machine::Meta;
 use warren_proto::queue::{Restore, Resync};
 use warren_proto::record::{Exit, NumberRange, SessionId};
 
-use super::accounts::{Account, MESSAGE_BYTES};
+use super::accounts::Account;
 use super::fan_out::Unmatched;
 use super::messages::{Messages, Summary};
 use super::{Performed, Store, StoreQuery};
@@ -91,12 +91,17 @@ impl Rules for StoreMachine {
         !self.store.unmatched.is_empty()
     }
 
+    /// Up to a bound, because a call can have a message too.
+    fn passes_calls_with_ticks(&self) -> bool {
+        self.store.unmatched.len() < 2 * self.base().config.bounds.expired_max
+    }
+
     /// Gives a message to its subscribers. If one of them refuses it, the others get it all the same, unless it is from a queue
     /// that will send it again.
     fn publish(&mut self, _: u32, message: &Arrival<'_>, _: &mut Vec<Effect>) -> bool {
         let (Self { messages, store }, (log_ref, summary)) = (self, summarized(message));
         let may_refuse = messages.base.salvage_since.is_none() && !messages.base.is_repeat(&message.stored);
-        let is_refused = may_refuse && store.is_refused(&summary);
+        let is_refused = may_refuse && store.is_refused(&summary, messages);
         if (may_refuse && messages.is_overfull(store)) || (is_refused && message.stored.origin.is_some()) {
             messages.base.totals.refused += 1;
             return false;
@@ -206,10 +211,8 @@ impl Rules for StoreMachine {
     }
 
     fn own_memory(&self) -> usize {
-        let accounts = [Account::Sessions, Account::Retained, Account::Backlog, Account::LimitedBacklog];
-        let deliveries = self.contents().unacked * MESSAGE_BYTES;
-        size_of::<Store>()
-            + (accounts.map(|account| self.store.accounts.total[account]).iter().sum::<u64>() + deliveries) as usize
+        let accounts = [Account::Sessions, Account::Retained, Account::Backlog, Account::KeptBacklog];
+        size_of::<Store>() + accounts.map(|account| self.usage()[account]).iter().sum::<u64>() as usize
     }
 
     fn query(&self, question: &str) -> Option<String> {
@@ -249,7 +252,7 @@ impl Rules for StoreMachine {
     fn read_state(&mut self, input: &mut Reader<'_>) -> Result<(), Error> {
         self.messages.read(input)?;
         self.store = input.take()?;
-        ensure(self.store.finish_restore(&self.messages), "retained message")
+        ensure(self.store.finish_restore(&mut self.messages), "held message")
     }
 
     fn snapshot_bytes(&self) -> u64 {

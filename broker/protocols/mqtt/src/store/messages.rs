@@ -13,6 +13,8 @@ use warren_model::mqtt::message::publisher_of;
 use warren_model::name::{ClientId, RoutingKey};
 use warren_proto::record::{Exit, Stored};
 
+use super::accounts::{Charges, Payer};
+
 #[derive(Clone, Debug)]
 pub(super) struct Messages {
     pub(super) base: Base,
@@ -22,6 +24,7 @@ pub(super) struct Messages {
     bytes: u64,
     holders: u64,
     deliveries: u64,
+    pub(super) charges: Charges,
     /// What the command that is being applied has caused, other than its answer.
     pub(super) effects: Vec<Effect>,
     /// How much more the entry that is being applied may do for sessions. What is left over waits for the next one.
@@ -69,13 +72,23 @@ impl Summary {
 
 impl Messages {
     pub(super) fn new(base: Base) -> Self {
-        let (last_number, bytes, holders, deliveries, steps_left) = Default::default();
-        Self { base, kept: BTreeMap::new(), last_number, bytes, holders, deliveries, effects: Vec::new(), steps_left }
+        let (last_number, bytes, holders, deliveries, charges, steps_left) = Default::default();
+        Self {
+            base,
+            kept: BTreeMap::new(),
+            last_number,
+            bytes,
+            holders,
+            deliveries,
+            charges,
+            effects: Vec::new(),
+            steps_left,
+        }
     }
 
     /// The same messages on another base.
     pub(super) fn copy(&self, base: Base) -> Self {
-        Self { base, kept: self.kept.clone(), effects: Vec::new(), ..*self }
+        Self { base, kept: self.kept.clone(), charges: self.charges.clone(), effects: Vec::new(), ..*self }
     }
 
     pub(super) fn len(&self) -> usize {
@@ -149,6 +162,15 @@ impl Messages {
         self.base.totals.diverted += 1;
     }
 
+    /// Must be called when a backlog gets a holder, and [`Messages::refund`] before that ends.
+    pub(super) fn charge(&mut self, payer: Payer, number: u64) {
+        self.charges.add(payer, number, self.get(number).log_ref.len);
+    }
+
+    pub(super) fn refund(&mut self, payer: Payer, number: u64) {
+        self.charges.remove(payer, number, self.get(number).log_ref.len);
+    }
+
     /// Must be called when a holder becomes an unfinished delivery.
     pub(super) fn begin_delivery(&mut self, number: u64) {
         self.get_mut(number).deliveries += 1;
@@ -199,7 +221,7 @@ impl Messages {
 
     /// Forgets all messages, and returns how many holders they had. They are still counted in their entries.
     pub(super) fn clear(&mut self) -> u64 {
-        (self.kept, self.bytes, self.deliveries) = Default::default();
+        (self.kept, self.bytes, self.deliveries, self.charges) = Default::default();
         std::mem::take(&mut self.holders)
     }
 

@@ -102,12 +102,12 @@ impl SessionRow {
 }
 
 impl StoreQuery {
-    pub fn read(&self, StoreMachine { messages, store }: &StoreMachine) -> StorePage {
+    pub fn read(&self, machine @ StoreMachine { messages, store }: &StoreMachine) -> StorePage {
         let mut page = StorePage {
             sessions_len: store.clients.len(),
             retained_len: store.retained.len(),
             dropped: messages.base.totals.gone[Exit::MaxLen],
-            usage: store.accounts.total,
+            usage: machine.usage(),
             limits: store.limits,
             ..StorePage::default()
         };

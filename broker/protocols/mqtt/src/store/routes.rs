@@ -18,6 +18,10 @@ use crate::wire::{Reroute, Status, answer};
 /// The most needless filters that one [`Reroute`] removes. Others only bring the store messages that nobody gets.
 const NEEDLESS_MAX: usize = 4_096;
 
+/// While more changes than the first number wait, so does a request with more filters than the second one.
+const CHANGES_MAX: usize = 10_000;
+const FEW_FILTERS: usize = 16;
+
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Routes {
     pub(super) exchange: ExchangeName,
@@ -43,6 +47,11 @@ impl Routes {
 
     pub fn has_changes(&self) -> bool {
         !self.changes.is_empty()
+    }
+
+    /// Whether a request that adds so many filters has to be repeated later, or all others would wait behind it.
+    pub(super) fn is_busy_for(&self, filters: usize) -> bool {
+        filters > FEW_FILTERS && self.changes.len() > CHANGES_MAX
     }
 
     fn last_change(&self) -> u64 {

@@ -52,6 +52,8 @@ fn check(machine: &StoreMachine) {
     let others = retained.values().map(|it| it.message).chain(unmatched.iter().map(|it| it.message));
     let holders = Vec::from_iter(items.map(|item| item.message).chain(wills).chain(others));
     assert_eq!(machine.stats().ready + machine.stats().unacked, holders.len() as u64);
+    let has_items = clients.values().any(|client| client.backlog.iter().any(|it| it.items().next().is_some()));
+    assert_eq!(machine.usage()[Account::Backlog] + machine.usage()[Account::KeptBacklog] > 0, has_items);
     assert_eq!(BTreeSet::from_iter(holders), machine.messages.from(0).map(|(number, _)| number).collect());
 }
 
@@ -179,7 +181,8 @@ fn summary(machine: &StoreMachine) -> String {
         assert!(
             client.owner.is_none_or(|owner| owners.insert(owner) && machine.base().sessions().any(|it| it == owner))
         );
-        assert!(client.ends_ms().is_none_or(|ends_ms| machine.next_deadline().is_some_and(|due_ms| due_ms <= ends_ms)));
+        assert!(client.ends_ms().is_none_or(|ends_ms| machine.base().ended
+            || machine.next_deadline().is_some_and(|due_ms| due_ms <= ends_ms.max(machine.base().now_ms + 1))));
         assert!(
             client.holds.iter().all(|hold| !pending_deletions.contains(&hold.group)),
             "a session holds a queue that is pending deletion"

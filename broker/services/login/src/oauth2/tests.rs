@@ -111,7 +111,7 @@ fn a_key_has_the_algorithms_of_its_type() {
         (json!({"kty": "RSA", "n": n, "e": "AQAB", "alg": "RSA-OAEP"}), "no signature algorithm"),
         (json!({"kty": "RSA", "n": n, "e": "AQAB", "use": "enc"}), "not for signatures"),
         (json!({"kty": "RSA", "n": n, "e": "AQAB", "key_ops": ["encrypt"]}), "not for signatures"),
-        (json!({"kty": "RSA", "n": "", "e": ""}), "fewer than 1024 bits"),
+        (json!({"kty": "RSA", "n": "", "e": ""}), "fewer than 2048 bits"),
         (json!({"kty": "EC", "crv": "P-256", "x": "AQAB", "y": "AQAB"}), "not on curve"),
         (json!({"kty": "OKP", "crv": "X25519", "x": "AQAB"}), "its type is none"),
         (json!({"kty": "MAC", "value": "hush", "alg": "HMACSHA256"}), "[HS256]"),

@@ -123,7 +123,11 @@ impl QueueReplica {
         let machine = self.shell.core().machine();
         if machine.needs_ticks_first(now_ms, &|| self.pending.reads_ready_messages()) {
             if self.shell.core().in_flight() == 0 && !self.proposals.has_entry() {
-                self.add_to_entry(vec![system(&Command::Tick)], now_ms);
+                let mut batches = vec![system(&Command::Tick)];
+                if machine.passes_calls_with_ticks() {
+                    batches.extend(self.pending.take_urgent(machine.entry_bytes_max()));
+                }
+                self.add_to_entry(batches, now_ms);
             }
             return;
         }

@@ -50,7 +50,10 @@ async fn explained(ldap: &Ldap) -> String {
     let (peer, password) = ([127, 0, 0, 1].into(), Some(Password("hush".into())));
     let trace = Trace::recording();
     let outcome = ldap
-        .authenticate(&Credentials { peer, user: "ann".into(), password, is_http: false, device: None }, &trace)
+        .authenticate(
+            &Credentials { peer, user: "ann".into(), password, is_http: false, vhost: None, client_id: None },
+            &trace,
+        )
         .await;
     format!("{:?} {:?}", trace.take(), outcome.map(drop))
 }

@@ -75,7 +75,8 @@ impl Client {
                 fault::PRECONDITION_FAILED,
                 fault::ILLEGAL_STATE,
             ];
-            let is_refused = |condition| options.logins && condition == fault::UNAUTHORIZED_ACCESS;
+            let is_refused =
+                |condition| options.logins && [fault::UNAUTHORIZED_ACCESS, fault::NOT_ALLOWED].contains(&condition);
             if error.is_some_and(|error| expected.contains(&error.condition.0) || is_refused(error.condition.0)) {
                 checker.say(|| text);
             } else {

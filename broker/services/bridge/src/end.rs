@@ -1,6 +1,5 @@
 //! One end of a bridge: a session of this node, or a connection to another broker. Both take AMQP 0-9-1's methods.
 
-use std::net::{IpAddr, Ipv4Addr};
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -15,12 +14,9 @@ use warren_session::session::{Answer, Refusal, Request};
 
 use crate::context::Context;
 use crate::definition::Bridge;
-use crate::owner::acts_as;
+use crate::owner::{LOOPBACK, acts_as};
 use crate::port::{Command, Error, Event, Local, Message, Port, Result};
 use crate::remote::{Remote, Tenant, dial};
-
-/// The address under which local ends log in and are counted.
-pub(crate) const LOOPBACK: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
 
 pub(crate) struct End {
     side: Side,

@@ -1,5 +1,6 @@
 //! What a tenant, a user who is no administrator, may put into a shovel or an upstream, and for how long its bridge runs.
 
+use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
 
 use tokio::time::Instant;
@@ -11,8 +12,10 @@ use warren_session::logins::{Logins, Trace};
 use warren_session::session::host::Shared;
 
 use crate::definition::{Bridge, UPSTREAM, ends};
-use crate::end::LOOPBACK;
 use crate::port::Error;
+
+/// The address under which local ends log in and are counted.
+pub(crate) const LOOPBACK: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
 
 /// The keys of a URI's query that name files of the node.
 const FILE_OPTIONS: [&str; 3] = ["cacertfile", "certfile", "keyfile"];

@@ -32,7 +32,7 @@ use warren_session::logins::Logins;
 use warren_session::session::catch_up::PublishCounts;
 use warren_session::session::counts::{ConnectionCounts, LimitUsage};
 use warren_session::session::{
-    BatchSender, Completion, Drive as _, Effect, Endpoints, Limits, Neighbours, Protocol as _, Session,
+    BatchSender, Completion, Drive as _, Effect, Endpoints, Limits, Neighbours, Protocol as _, Purpose, Session,
 };
 
 use crate::Connection;
@@ -210,7 +210,9 @@ pub(super) struct Broker {
     /// What they say to any question; `None`: nothing until [`Broker::answer_with`].
     pub(super) answer: Option<Result<(), Denial>>,
     unanswered: Vec<(usize, Effect)>,
-    /// All that they have answered.
+    /// What they say in a review of the virtual host.
+    pub(super) admission: Result<(), Denial>,
+    /// All else that they have answered.
     pub(super) questions: Vec<Question>,
 }
 
@@ -238,6 +240,7 @@ impl Broker {
             accepted: None,
             answer: Some(Ok(())),
             unanswered: Vec::new(),
+            admission: Ok(()),
             questions: Vec::new(),
             unread: None,
             publish_counts: Arc::default(),
@@ -497,6 +500,11 @@ impl Broker {
             }
             Effect::LogIn(_) => self.complete(at, Completion::LogIn(self.login())),
             Effect::Renew(..) => self.complete(at, Completion::Renew(self.login())),
+            Effect::Ask(asking)
+                if matches!((asking.purpose, &asking.question), (Purpose::Review, Question::Vhost(_))) =>
+            {
+                self.complete(at, Completion::Ask(asking, self.admission.clone(), TTL_MS));
+            }
             Effect::Ask(asking) => match self.answer.clone() {
                 Some(answer) => {
                     self.questions.push(asking.question.clone());

@@ -160,6 +160,14 @@ fn an_outdated_grant_outlasts_an_outage_but_not_a_refusal() {
 }
 
 #[test]
+fn a_connection_that_holds_nothing_ends_with_its_access_to_the_virtual_host() {
+    let (mut broker, at) = start(remote());
+    broker.admission = Err(Denial::Refused("no".into()));
+    broker.tick(2 * TTL_MS);
+    assert!(closed(&mut broker, at).starts_with("530"));
+}
+
+#[test]
 fn a_request_does_not_rely_on_a_grant_that_has_long_been_unused() {
     let (mut broker, at) = start(remote());
     for answer in [Ok(()), Err(Denial::Failed("down".into()))] {

@@ -158,7 +158,8 @@ fn leave_state(cluster: &Cluster, node: usize, round: &str) {
 
 /// Finds what [`leave_state`] has left in the last of these rounds, and the retained messages of all.
 #[track_caller]
-fn assert_state(cluster: &Cluster, node: usize, rounds: &[&str], mut waiting: Vec<String>) {
+/// Returns the packet ids that the broker has released before it used them.
+fn assert_state(cluster: &Cluster, node: usize, rounds: &[&str], mut waiting: Vec<String>) -> Vec<u16> {
     let round = rounds[rounds.len() - 1];
     let mut reader = connect(cluster, node, &clean("reader"));
     reader.subscribe("state/+", 1);
@@ -168,6 +169,7 @@ fn assert_state(cluster: &Cluster, node: usize, rounds: &[&str], mut waiting: Ve
 
     let mut keeper = connect(cluster, node, &persistent("keeper"));
     assert!(keeper.is_present);
+    keeper.released = Some(Vec::new());
     waiting.extend([format!("orders/1 {round}"), format!("jobs {round}")]);
     while !waiting.is_empty() {
         let message = keeper.take();
@@ -182,7 +184,9 @@ fn assert_state(cluster: &Cluster, node: usize, rounds: &[&str], mut waiting: Ve
     // The shared subscription still has its binding and its member.
     reader.publish(message("jobs", 1, "new"));
     assert_eq!(text(&keeper.take()), "new");
+    let released = keeper.released.take();
     keeper.disconnect();
+    released.unwrap_or_default()
 }
 
 #[test]
@@ -218,7 +222,7 @@ fn sessions_retained_messages_and_wills_survive_a_restart_and_a_backup() {
     leave_state(&cluster, 1, "first");
     cluster.kill_all(&[0, 1, 2]);
     cluster.start_all();
-    assert_state(&cluster, 2, &["first"], Vec::new());
+    assert_eq!(assert_state(&cluster, 2, &["first"], Vec::new()), [0; 0]);
 
     leave_state(&cluster, 0, "second");
     // This session is connected during the backup, so only the restored one can expire. Its will shows that it has.
@@ -231,7 +235,7 @@ fn sessions_retained_messages_and_wills_survive_a_restart_and_a_backup() {
     // A device has come back before the restore, so the store has its will.
     let _early = connect(&cluster, ALONE, &with_will(clean("early"), 0));
     ctl(&cluster, ALONE, &["restore", &file]);
-    assert_state(&cluster, ALONE, &["first", "second"], vec!["wills brief".to_owned()]);
+    assert_eq!(assert_state(&cluster, ALONE, &["first", "second"], vec!["wills brief".to_owned()])[..3], [1, 2, 3]);
     assert!(!connect(&cluster, ALONE, &persistent("brief")).is_present);
     cluster.finish();
 }

@@ -39,7 +39,7 @@ fn what_a_lone_node_has_stored_outlives_it_once_others_have_joined() {
     ctl(&cluster, 0, &["pause_reconciliation"]);
     (1..=2).for_each(|node| cluster.join(node));
     await_warning(&cluster, 0, "1 of 3, on warren1; reconciliation is paused");
-    refused(&cluster, 1, &["check_redundancy"], "Too few replicas for 3 queues");
+    refused(&cluster, 1, &["check_redundancy"], "Too few replicas for 2 queues");
     assert!(!ctl(&cluster, 1, &["export_definitions", "-"]).contains("paused"));
     ctl(&cluster, 1, &["resume_reconciliation"]);
     ctl(&cluster, 1, &["await_redundancy"]);

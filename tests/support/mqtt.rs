@@ -54,6 +54,9 @@ pub struct Client {
     pub is_present: bool,
     /// The properties of CONNACK.
     pub granted: Properties,
+    /// If it is set, a PUBREL that [`Client::acknowledge`] has not asked for is answered, and its packet id is added here.
+    pub released: Option<Vec<u16>>,
+    received_id: u16,
     last_id: u16,
     /// The messages that have arrived while the client waited for another packet.
     early: VecDeque<Publish>,
@@ -62,7 +65,8 @@ pub struct Client {
 impl Client {
     /// A client that has sent nothing yet.
     pub fn over(socket: Socket, version: Version) -> Self {
-        Self { socket, version, is_present: false, granted: Properties::default(), last_id: 0, early: VecDeque::new() }
+        let (is_present, granted, released, received_id, last_id, early) = Default::default();
+        Self { socket, version, is_present, granted, released, received_id, last_id, early }
     }
 
     /// Connects to `host:port`. Fails with the code of CONNACK, or with `None` if there is none.
@@ -118,6 +122,11 @@ impl Client {
             .socket
             .read(within, |input| Packet::decode(input, self.version).expect("the broker's packet is valid"))
         {
+            Input::Frame(Packet::PubRel(id, _)) if self.released.is_some() && id != self.received_id => {
+                self.released.iter_mut().for_each(|released| released.push(id));
+                self.send(Packet::PubComp(id, Code::SUCCESS));
+                self.read_socket(within)
+            }
             Input::Frame(packet) => Ok(Some(packet)),
             Input::Silence => Ok(None),
             Input::Gone => Err(Gone),
@@ -207,6 +216,7 @@ impl Client {
             Qos::AtMostOnce => {}
             Qos::AtLeastOnce => self.send(Packet::PubAck(id, Code::SUCCESS)),
             Qos::ExactlyOnce => {
+                self.received_id = id;
                 assert_eq!(self.call(Packet::PubRec(id, Code::SUCCESS)), Packet::PubRel(id, Code::SUCCESS));
                 self.send(Packet::PubComp(id, Code::SUCCESS));
             }

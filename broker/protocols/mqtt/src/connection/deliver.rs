@@ -305,7 +305,9 @@ impl Connection {
     /// Writes the packet if there is one, and settles a message that needs no acknowledgement.
     fn transmit(&mut self, message: Waiting, mut publish: Option<&mut Publish>) {
         let exact_id = publish.as_ref().filter(|publish| publish.qos == Qos::ExactlyOnce).map(|it| (it.id, it.dup));
-        if let Waiting::Stored(_, Handout { is_id_doubtful: true, number, .. }) = message {
+        if let Waiting::Stored(_, Handout { is_id_doubtful: true, number, qos, .. }) = message
+            && (qos == Qos::ExactlyOnce || self.subscriptions.qos_max() == Qos::ExactlyOnce)
+        {
             self.send(&Packet::PubRel(id_of(number), Code::SUCCESS));
         }
         let is_written = publish.as_mut().map(|publish| self.write(publish));

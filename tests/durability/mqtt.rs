@@ -157,8 +157,8 @@ fn leave_state(cluster: &Cluster, node: usize, round: &str) {
 }
 
 /// Finds what [`leave_state`] has left in the last of these rounds, and the retained messages of all.
-#[track_caller]
 /// Returns the packet ids that the broker has released before it used them.
+#[track_caller]
 fn assert_state(cluster: &Cluster, node: usize, rounds: &[&str], mut waiting: Vec<String>) -> Vec<u16> {
     let round = rounds[rounds.len() - 1];
     let mut reader = connect(cluster, node, &clean("reader"));

@@ -28,7 +28,7 @@ const _: () = assert!(WINDOW_MAX as u64 + SESSION_IDS <= u16::MAX as u64);
 /// A settlement takes up to two commits to reach the store, and its deliveries one more to come back. So that the client does
 /// not wait for those, the store sends ahead of its window by this many times what it has last settled, up to a limit.
 const READ_AHEAD: usize = 4;
-const READ_AHEAD_MAX: usize = 1_024;
+const READ_AHEAD_MAX: usize = 8_192;
 
 /// While this much waits for the socket, further messages are not encoded.
 const OUTPUT_BYTES_MAX: usize = 1 << 20;

@@ -155,7 +155,8 @@ def test_a_wave_of_reconnects_is_one_request():
 
     resource.setrlimit(resource.RLIMIT_NOFILE, (16384, 16384))
     service = Service()
-    with Warren("auth_backends.1 = internal\nauth_backends.2 = http\nauth_cache.cache_ttl = 600000" + service.conf) as broker:
+    conf = "auth_backends.1 = internal\nauth_backends.2 = cache\nauth_cache.cached_backend = http\nauth_cache.cache_ttl = 600000"
+    with Warren(conf + service.conf) as broker:
         asyncio.run(wave(broker.port))
         assert [path for _, path, _ in service.seen] == ["/user", "/vhost"]
         assert 'warren_auth_cache_hits_total{backend="http",check="login"} 4999' in broker.metrics()

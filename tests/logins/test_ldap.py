@@ -336,7 +336,7 @@ def test_servers_that_freeze_end_and_return(slapd):
 
 def test_a_wave_of_reconnects_needs_one_bind_for_each_user(slapd):
     limits = "auth_cache.cache_ttl = 600000\nauth_ldap.connection_pool_size = 4\nauth_ldap.idle_timeout = 3000"
-    with Slapd(slapd.tls) as own, Warren(own.conf(OPENLDAP, limits), env=ENV) as broker:
+    with Slapd(slapd.tls) as own, Warren(own.conf(OPENLDAP, limits), env=dict(ENV, WARREN_AUTH_CACHE_LOGINS="true")) as broker:
         assert set(ThreadPoolExecutor(50).map(lambda name: log_in(broker, name), PEOPLE[-20:] * 25)) == {"ok"}
         assert own.count('BIND dn="uid.*method') == 20 and 1 <= own.count("STARTTLS") <= 4
         until("idle connections are closed", lambda: own.count(" ACCEPT ") == own.count(" closed"))

@@ -154,7 +154,7 @@ fn a_waiting_message_expires_or_says_how_long_it_has_left() {
 fn what_was_sent_is_repeated_although_it_has_expired_and_what_was_not_is_no_repeat() {
     let stage = Stage::new();
     let connect = asking(persistent("c"), |asked| asked.receive_max = Some(1));
-    let mut client = stage.subscriber(0, connect.clone(), "t", 2);
+    let mut client = stage.subscriber(0, connect, "t", 2);
     let mut publisher = stage.publisher();
     ["done", "sent", "unsent"].into_iter().for_each(|payload| publisher.publish(message("t", 2, payload)));
     expect(&mut client, &["done"]);

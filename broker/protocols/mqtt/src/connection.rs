@@ -277,10 +277,7 @@ impl Connection {
             Packet::PubRel(id, _) => self.on_pubrel(id),
             Packet::PubAck(id, code) => self.on_puback(id, code),
             Packet::PubRec(id, code) => self.on_pubrec(id, code),
-            Packet::PubComp(id, _) => {
-                self.on_pubcomp(id);
-                Ok(())
-            }
+            Packet::PubComp(id, _) => self.on_pubcomp(id),
             Packet::Subscribe { id, subscription_id, filters } => self.on_subscribe(id, subscription_id, filters),
             Packet::Unsubscribe(id, filters) => self.on_unsubscribe(id, filters),
             Packet::PingReq => {

@@ -70,7 +70,8 @@ impl Review {
 }
 
 impl Session {
-    /// Refuses if the user has lost this permission, or all of them. To be called at [`Event::Review`], for all that the protocol holds.
+    /// Refuses if the user has lost this permission, or all of them. To be called at [`Event::Review`], for all that the
+    /// protocol holds.
     pub fn review(&mut self, need: Need<'_>) -> Result<(), Refusal> {
         if self.permissions.review.is_revoked {
             return Err(Refusal::new(Reason::AccessRefused, "the login is no longer valid"));

@@ -64,6 +64,8 @@ struct Backlog {
     settle: Settle,
     /// Set while it has not answered: the deliveries whose PUBRELs wait for that.
     asked: Option<Vec<u64>>,
+    /// Whether a [doubtful](Handout::is_id_doubtful) packet id was released, so that a PUBCOMP may come before its PUBREC.
+    has_doubted: bool,
 }
 
 /// A message that is not sent yet, mostly as its publish payload.
@@ -308,6 +310,7 @@ impl Connection {
         if let Waiting::Stored(_, Handout { is_id_doubtful: true, number, qos, .. }) = message
             && (qos == Qos::ExactlyOnce || self.subscriptions.qos_max() == Qos::ExactlyOnce)
         {
+            self.deliveries.backlog.iter_mut().for_each(|backlog| backlog.has_doubted = true);
             self.send(&Packet::PubRel(id_of(number), Code::SUCCESS));
         }
         let is_written = publish.as_mut().map(|publish| self.write(publish));
@@ -413,11 +416,16 @@ impl Connection {
         Ok(())
     }
 
-    /// One that comes too early answers the PUBREL for a [doubtful](Handout::is_id_doubtful) packet id.
-    pub(super) fn on_pubcomp(&mut self, id: u16) {
-        if self.deliveries.flights.get(&id).is_some_and(|flight| flight.awaits == Awaits::PubComp) {
-            self.complete(id, Code::SUCCESS);
+    pub(super) fn on_pubcomp(&mut self, id: u16) -> Result<(), Fault> {
+        let has_doubted = self.deliveries.backlog.as_ref().is_some_and(|backlog| backlog.has_doubted);
+        match self.deliveries.flights.get(&id).map(|flight| flight.awaits) {
+            Some(Awaits::PubComp) => self.complete(id, Code::SUCCESS),
+            Some(Awaits::PubAck | Awaits::PubRec) if !has_doubted => {
+                return Err(protocol_error(format!("PUBCOMP for the packet id {id} before PUBREL")));
+            }
+            _ => {}
         }
+        Ok(())
     }
 
     /// Has PUBREL sent for a delivery of the store, once no later connection would repeat its message.

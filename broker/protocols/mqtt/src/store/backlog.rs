@@ -239,12 +239,11 @@ impl Backlog {
 
     /// How much a full account can take from it, as a number of messages or of bytes; 0 only if that is nothing.
     pub(super) fn weight(&self, account: Account, has_owner: bool) -> u64 {
-        let sent = self.sent.iter().take_while(|_| !has_owner).filter(|sent| sent.item.is_some());
-        let len = (self.waiting.len() + sent.count()) as u64;
+        let (len, sent_bytes) = (self.waiting.len() as u64, if has_owner { 0 } else { self.sent_bytes });
         match account {
             _ if self.payer.refuses => 0,
-            Account::BacklogPayloads => len + self.size + if has_owner { 0 } else { self.sent_bytes },
-            _ => len,
+            Account::BacklogPayloads => len + self.size + sent_bytes,
+            _ => len + sent_bytes.min(1),
         }
     }
 

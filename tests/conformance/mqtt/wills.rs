@@ -84,10 +84,10 @@ fn a_will_is_not_published_once_its_user_has_lost_the_permission() {
     let stage = Stage::new();
     let mut heir = stage.subscriber(0, clean("heir"), "will", 1);
     let _testator = stage.connect(1, with_will(clean("c"), "never", 0));
-    stage.ctl("set_permissions -p NAME NAME '.*' '^$' '.*'");
+    stage.ctl("set_topic_permissions -p NAME NAME amq.topic '^$' '.*'");
     // A takeover is complete only after the previous owner's will was published.
     let mut successor = stage.connect(2, clean("c"));
-    stage.ctl("set_permissions -p NAME NAME '.*' '.*' '.*'");
+    stage.ctl("clear_topic_permissions -p NAME NAME");
     successor.publish(message("will", 1, "after"));
     expect(&mut heir, &["after"]);
 }

@@ -79,8 +79,11 @@ def session(label, version, service):
 
     device = Client(label, 2, version, service, clean=False)
     equal(device.flags.session_present, version != paho.MQTTv31, "Session Present")
-    for qos in (0, 1, 2):
+    # Only a session with a connection gets QoS 0.
+    for qos in (1, 2):
         device.expect(top + "/in/%d" % qos, large, qos, False)
+    other.publish(top + "/in/0", large)
+    device.expect(top + "/in/0", large, 0, False)
     device.subscribe(top + "/state", 1)
     device.expect(top + "/state", b"on", 1, True)
     other.paho.loop_stop()

@@ -85,8 +85,10 @@ impl Backends {
         None
     }
 
-    /// Passes on the answers that are due. Now and then it renews the token in the client's place.
-    pub(crate) fn answer(&mut self, core: &mut dyn Protocol) {
+    /// Passes on the answers that are due. Now and then it renews the token in the client's place. Returns whether a review
+    /// was refused a queue, so that the client loses what it holds.
+    pub(crate) fn answer(&mut self, core: &mut dyn Protocol) -> bool {
+        let mut has_revoked = false;
         while let Some(at) = self.calls.iter().position(|(due_ms, _)| *due_ms <= WALL_MS.get()) {
             let completion = match self.calls.remove(at).1 {
                 Effect::Ask(asking) => {
@@ -94,6 +96,7 @@ impl Backends {
                     let is_refused = asking.purpose == Purpose::Review && matches!(answer, Err(Denial::Refused(_)));
                     if let Question::Queue(Access::Read, _) = asking.question {
                         self.may_consume = !is_refused && (self.may_consume || answer.is_ok());
+                        has_revoked |= is_refused;
                     }
                     if is_refused && self.mutation == Some(Mutation::KeepsConsumers) {
                         answer = Ok(());
@@ -108,6 +111,7 @@ impl Backends {
         if core.session().phase() == Phase::Running && core.session().may_work() && self.fault(30) {
             core.act(|session| session.renew(b"token"));
         }
+        has_revoked
     }
 
     fn log_in(&mut self) -> Result<Arc<Principal>, String> {

@@ -154,6 +154,8 @@ pub(crate) struct Turned {
     pub(crate) output: BytesMut,
     pub(crate) hung_up: bool,
     pub(crate) over: bool,
+    /// The client has lost the permission for a queue.
+    pub(crate) is_revoked: bool,
 }
 
 /// One incarnation of a node.
@@ -736,7 +738,7 @@ impl NodeProcess {
         // Whether reading from the socket was paused when the turn began.
         let mut stalled = !session.core.session().wants_input();
         if let Some(backends) = &mut session.backends {
-            backends.answer(&mut *session.core);
+            turned.is_revoked = backends.answer(&mut *session.core);
         }
         loop {
             session.outcomes_to_core();

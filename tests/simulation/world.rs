@@ -684,6 +684,9 @@ impl World {
             self.at(due_us, Event::Timer(id, number, key));
         }
         if let Some((at, connection)) = client {
+            if turned.is_revoked {
+                self.checker.doubt(self.seats[at].client.id);
+            }
             if !turned.output.is_empty() {
                 // A constant delay keeps the socket's bytes in order.
                 self.after(40, Event::ToClient(at, connection, Some(turned.output.freeze())));

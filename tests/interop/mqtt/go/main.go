@@ -68,7 +68,8 @@ func main() {
 	}
 
 	device = connect(2, "device", 0, true)
-	for qos := range byte(3) {
+	// A message with QoS 0 does not wait for an absent session.
+	for _, qos := range []byte{1, 2} {
 		got := <-messages
 		equal([]any{got.Topic, got.QoS, got.Payload}, []any{top + "/t", qos, []byte{qos}}, "a message")
 		equal(

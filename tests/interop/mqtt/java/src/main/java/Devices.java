@@ -51,7 +51,8 @@ public class Devices {
     try (var messages = device.publishes(MqttGlobalPublishFilter.ALL)) {
       var answer = device.connectWith().cleanStart(false).restrictions().topicAliasMaximum(4).applyRestrictions().send();
       equal(answer.isSessionPresent(), true, "Session Present");
-      for (MqttQos qos : MqttQos.values()) {
+      // A message with QoS 0 does not wait for an absent session.
+      for (MqttQos qos : List.of(MqttQos.AT_LEAST_ONCE, MqttQos.EXACTLY_ONCE)) {
         var got = messages.receive();
         equal(List.of(got.getTopic().toString(), got.getQos(), new String(got.getPayloadAsBytes())), List.of(TOP + "/in", qos, qos.name()), "a message");
       }

@@ -20,7 +20,7 @@ use std::time::Duration;
 use bytes::{Buf, BufMut, Bytes};
 use clock::Clock;
 use codec::EntryId;
-pub use codec::proposals;
+pub use codec::{is_routine, proposals};
 pub use dormant::DormantGroup;
 pub use members::{Reconfiguration, TargetMembers};
 use raft::eraftpb::{EntryType, Message, MessageType};
@@ -88,8 +88,13 @@ const FIRST_ELECTION_DELAY_TICKS: u64 = 5;
 const ELECTION_PAUSE_DOUBLINGS_MAX: u32 = 4;
 /// After a vote request, a follower forgets its leader unless it hears from the leader within this many ticks.
 const LEADER_EXPIRY_TICKS: u32 = 30;
-/// How many more ticks a leader stays active once everything is replicated.
-const ACTIVE_TICKS: u32 = 3;
+/// A leader stays active until a tick finds everything replicated.
+const ACTIVE_TICKS: u32 = 1;
+/// After a read from the disk, it stays active for this many ticks, and so keeps what it has read ahead.
+const READING_TICKS: u32 = 3;
+/// The limits for [`GroupCore::is_quick`]. At these, no event takes more than milliseconds.
+const QUICK_SNAPSHOT_BYTES_MAX: u64 = 64 << 10;
+const QUICK_ENTRIES_MAX: u64 = 8;
 
 /// A leader's heartbeat timer: fires on every tick while any follower answers, otherwise with exponential backoff.
 #[derive(Debug, Default)]
@@ -173,6 +178,8 @@ pub struct GroupCore<M: Machine> {
     /// Ticks left in which a leader keeps ticking.
     active_ticks: u32,
     heartbeats: Heartbeats,
+    /// The last index of a leader's log at its last tick.
+    ticked_index: u64,
     confirmations: confirmation::Confirmations,
     /// After a vote request: the ticks left until this follower forgets its leader, unless it hears from the leader.
     leader_expiry_ticks: Option<u32>,
@@ -289,6 +296,15 @@ impl<M: Machine> GroupCore<M> {
         self.is_active() && !(self.role == Role::Leader && self.is_replicated())
     }
 
+    /// Whether a [routine](is_routine) message or a completed write is sure to take little time: the machine is small, and
+    /// has few entries to apply, which are in memory.
+    pub fn is_quick(&self) -> bool {
+        self.snapshot_bytes <= QUICK_SNAPSHOT_BYTES_MAX
+            && self.in_flight() <= QUICK_ENTRIES_MAX
+            && self.cache().first_index <= self.applied + 1
+            && !(self.is_repairing() || self.may_have_lost_log() || self.damage.is_some())
+    }
+
     /// The part of the log that is in memory.
     pub fn cache(&self) -> Cache {
         self.raw.store().cache()
@@ -309,7 +325,7 @@ impl<M: Machine> GroupCore<M> {
     fn fetched(&mut self) {
         self.raw.mut_store().finish_read();
         // The owner frees the caches when the group becomes idle again.
-        self.active_ticks = ACTIVE_TICKS;
+        self.active_ticks = READING_TICKS;
         if self.raw.store().append_waits.take() && self.raw.raft.state == StateRole::Leader {
             let cached = self.cache().first_index;
             for &peer in self.members.iter().chain(&self.learners).filter(|peer| **peer != self.node) {
@@ -628,9 +644,13 @@ impl<M: Machine> GroupCore<M> {
             // No peer is reachable, so missing answers are no reason to back off.
             self.heartbeats.answered();
         }
+        let raft = &self.raw.raft;
+        let before = std::mem::replace(&mut self.ticked_index, raft.raft_log.last_index());
+        // While appends flow, they carry the commit index, and their answers show that nothing is stuck.
+        let flows = raft.prs().iter().all(|(peer, progress)| !is_reachable(peer) || progress.matched > before);
         if self.is_replicated() {
             self.active_ticks = self.active_ticks.saturating_sub(1);
-        } else if self.heartbeats.tick() {
+        } else if !flows && self.heartbeats.tick() {
             self.raw.ping();
             self.active_ticks = ACTIVE_TICKS;
         }

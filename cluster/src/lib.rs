@@ -5,6 +5,7 @@
 
 pub mod admission;
 pub mod group;
+pub mod inline;
 pub mod liveness;
 pub mod log;
 pub mod metrics;

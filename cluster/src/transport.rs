@@ -9,6 +9,7 @@
 
 mod admin;
 mod dictionary;
+mod executor;
 mod grpc;
 mod handshake;
 mod listener;
@@ -137,8 +138,8 @@ pub type SharedParts = fn(&Envelope) -> Vec<Range<usize>>;
 
 /// Receives incoming envelopes and events about peers.
 ///
-/// All methods except [`Inbox::snapshot_begin`] are called on the transport's thread, one at a time. They must not
-/// block, because the same thread tracks the liveness of all peers.
+/// All methods except [`Inbox::snapshot_begin`] and [`Inbox::peer_link_writable`] are called on the transport's thread, one
+/// at a time. Only the former may block, because that thread tracks the liveness of all peers.
 pub trait Inbox: Send + Sync + 'static {
     /// Delivers an envelope from an authenticated peer. The inbox drops envelopes that it cannot accept.
     fn deliver(&self, from: NodeId, envelope: Envelope);

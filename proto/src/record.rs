@@ -798,7 +798,7 @@ mod writer;
 pub use self::broadcast::{Part, PayloadId, messages, parts};
 pub use self::events::{Delivery, Events};
 pub use self::exit::Exit;
-pub use self::peek::{may_be_throttled, only_settles, peek, peek_read, reads_ready_messages};
+pub use self::peek::{may_be_throttled, only_acknowledges, only_settles, peek, peek_read, reads_ready_messages};
 pub use self::span::{for_intact_commands, is_in_hole};
 pub use self::speculation::Speculation;
 pub use self::writer::{BatchWriter, system};

@@ -53,6 +53,8 @@ const DOUBLINGS_MAX: u8 = 3;
 const ARRIVING_MS: u64 = 5_000;
 /// The minimum interval between two retransmissions of unapplied batches, and between two resync requests.
 const REPEAT_MS: u64 = 250;
+/// A command without an effect.
+const NO_OP: Command<'static> = Command::RepliesReceived(queue::RepliesReceived { upto: 0 });
 // The commands in flight must fit in `REFUSED_WINDOW`, after which the queue forgets refusals. Each batch can have one
 // extra command, which acknowledges received refusals.
 const _: () = assert!(SENT_BATCHES_MAX as u64 * (BATCH_COMMANDS_MAX as u64 + 1) <= REFUSED_WINDOW);
@@ -402,6 +404,14 @@ impl QueueClient {
         self.unconfirmed.push_back(Unconfirmed { seq: self.next_seq - 1, tag, len: 1, channel, since_ms: now_ms });
     }
 
+    /// Has the leader commit the settlements so far at once. It defers acknowledgements that nothing follows.
+    pub fn await_settlements(&mut self, now_ms: u64) {
+        self.write_settlements(now_ms);
+        if self.reads.settled_seq + 1 == self.next_seq && self.reads.settled_seq > self.applied {
+            self.push_command(now_ms, 0, |batch| batch.push(&NO_OP));
+        }
+    }
+
     /// Adds a request. The queue applies earlier settlements before it.
     pub fn ask(&mut self, channel: ChannelId, asked: RequestKind, command: &Command<'_>, now_ms: u64) {
         self.write_settlements(now_ms);
@@ -589,11 +599,10 @@ impl QueueClient {
             out.push(QueueNotice::Refused(range.channel, numbers, NackCause::Unavailable(self.group)));
         }
         // Sequence numbers allow no gaps, so each command is replaced by one that has no effect.
-        let no_op = Command::RepliesReceived(queue::RepliesReceived { upto: 0 });
         for batch in &mut self.unapplied {
             let mut writer = BatchWriter::new(self.session, batch.first);
             for _ in batch.first..=batch.last {
-                writer.push(&no_op);
+                writer.push(&NO_OP);
             }
             batch.bytes = writer.finish();
         }

@@ -11,6 +11,7 @@ use warren_cluster::NodeId;
 use warren_cluster::group::shell::Io;
 use warren_cluster::group::staging::SnapshotStager;
 use warren_cluster::group::{CachesSize, Options};
+use warren_cluster::inline::{self, Thread};
 use warren_cluster::log::reader::Reader;
 use warren_cluster::log::writer::Writer;
 use warren_cluster::transport::{self, GrpcTransport, Peer, Transport};
@@ -171,6 +172,7 @@ impl Node {
         let threads: Vec<Arbiter> = (0..=workers).map(|_| Arbiter::new()).collect();
         let mut handles: Vec<ArbiterHandle> = threads.iter().map(Arbiter::handle).collect();
         let sweep_arbiter = handles.remove(workers);
+        handles.iter().for_each(|worker| _ = worker.spawn(inline::serve(Thread::Worker)));
         let bounds = Bounds {
             memory: config.limits.memory_high_watermark,
             disk_free: config.limits.disk_free_limit,

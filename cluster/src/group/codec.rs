@@ -154,6 +154,18 @@ pub(super) fn encode<E>(
     Ok(out.freeze())
 }
 
+/// Whether an envelope has one of the messages that a leader and its followers exchange while all is well.
+pub fn is_routine(mut bytes: &[u8]) -> bool {
+    use MessageType::{
+        MsgAppend, MsgAppendResponse, MsgHeartbeat, MsgHeartbeatResponse, MsgReadIndex, MsgReadIndexResp,
+    };
+    /// The key of a message's first field, which is its type.
+    const TYPE_KEY: u8 = 1 << 3;
+    let routine = [MsgAppend, MsgAppendResponse, MsgHeartbeat, MsgHeartbeatResponse, MsgReadIndex, MsgReadIndexResp];
+    let head = bytes.try_get_u32_le().ok().and_then(|head_len| bytes.get(FENCE_LEN..head_len as usize));
+    matches!(head, Some(&[TYPE_KEY, kind, ..]) if routine.map(|known| known as u8).contains(&kind))
+}
+
 /// Decodes a Raft message with its payloads. Returns `None` if the bytes are malformed.
 pub(super) fn decode(mut bytes: Bytes) -> Option<Decoded> {
     let head_len = bytes.try_get_u32_le().ok()? as usize;

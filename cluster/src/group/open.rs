@@ -138,6 +138,7 @@ impl<M: Machine> GroupCore<M> {
             level_index: 0,
             active_ticks: ACTIVE_TICKS,
             heartbeats: Heartbeats::default(),
+            ticked_index: 0,
             confirmations: Default::default(),
             leader_expiry_ticks: None,
             election_in_ticks: 0,

@@ -21,6 +21,7 @@ pub use self::sharing::Backlog;
 use self::sizing::BatchSize;
 use super::{Error, LogStore, Write};
 use crate::GroupId;
+use crate::inline::{self, Thread};
 use crate::metrics::METRICS;
 
 mod sharing;
@@ -214,8 +215,13 @@ fn write_all(shared: &Shared, store: &dyn LogStore) -> Result<(), Error> {
                 size.synced(bytes, took);
             }
         }
-        for done in done {
-            done.listener.persisted(done.group, done.number);
+        let report = || done.iter().for_each(|done| done.listener.persisted(done.group, done.number));
+        // Jobs would delay the next batch.
+        let is_idle = shared.lock().backlog.is_empty();
+        if is_idle {
+            inline::turn(Thread::Io, report)
+        } else {
+            report()
         }
         if is_congested {
             METRICS.stall_seconds.inc_by(started.elapsed().as_secs_f64());

@@ -1,7 +1,8 @@
 //! The transport over gRPC: one thread that owns all peer links, the server that the peers call, and the clock.
 //!
-//! Everything runs on a single-threaded runtime of its own, so that message processing never delays failure detection,
-//! and so that the inbox is called by one thread. Only snapshots' sources and sinks run elsewhere.
+//! It has a single-threaded runtime of its own, so that no slow actor delays failure detection, and so that one thread
+//! passes envelopes and changes of peers to the inbox. Snapshots' sources and sinks run elsewhere, and short frames are
+//! written by their senders: see `executor.rs`.
 
 use std::collections::{BTreeMap, HashMap};
 use std::error::Error as _;
@@ -29,6 +30,7 @@ use super::{
     SendError, Transport, peer_link, snapshot,
 };
 use crate::NodeId;
+use crate::inline::{self, Thread};
 use crate::liveness::{self, Effect, Event, Liveness, Stale};
 
 /// The size limit for a gRPC message. It leaves room for a peer link's batch, a part of a snapshot or an operator's
@@ -142,6 +144,10 @@ impl PeerLink {
             received: AtomicU64::new(0),
             received_bytes: AtomicU64::new(0),
         })
+    }
+
+    pub(super) fn endpoint(&self) -> Result<Endpoint, Failure> {
+        Ok(endpoint(&self.peer.address)?)
     }
 
     /// Registers the peer's new stream. Returns true if it supersedes an open stream, or if the same incarnation had an
@@ -461,11 +467,10 @@ impl Shared {
         }
     }
 
-    /// Opens a new connection to the given address.
-    pub(super) async fn connect(&self, address: &str) -> Result<TransportClient<tonic::transport::Channel>, Failure> {
+    /// Opens a new connection.
+    pub(super) async fn connect(&self, to: Endpoint) -> Result<TransportClient<tonic::transport::Channel>, Failure> {
         let unreachable_after = Duration::from_millis(self.options.unreachable_after_ms.max(1));
-        let endpoint = endpoint(address)
-            .map_err(Failure::from)?
+        let endpoint = to
             .http2_keep_alive_interval(unreachable_after)
             .keep_alive_timeout(2 * unreachable_after)
             .keep_alive_while_idle(true)
@@ -593,6 +598,7 @@ async fn run(shared: Arc<Shared>, listener: TcpListener, stop_rx: oneshot::Recei
         tokio::spawn(peer_link::keep(Arc::clone(&shared), Arc::clone(link)));
     }
     tokio::spawn(watch(Arc::clone(&shared)));
+    tokio::spawn(inline::serve(Thread::Io));
     let incoming = accept(listener, shared.clock, shared.options.handshake_ms, shared.options.tls.clone());
     let service = TransportServer::new(GrpcService { shared: Arc::clone(&shared) })
         .max_decoding_message_size(MESSAGE_LEN_MAX)
@@ -623,14 +629,16 @@ async fn stop(shared: &Shared, stop_rx: oneshot::Receiver<()>) {
     let _late = tokio::time::timeout(SHUTDOWN, shared.admin_calls.acquire_many(all)).await;
 }
 
-/// Periodically tells the liveness tracker when each peer last sent bytes, and ticks it.
+/// Periodically tells the liveness tracker when each peer last sent bytes, and ticks it. Has idle streams send heartbeats.
 async fn watch(shared: Arc<Shared>) {
-    let period = Duration::from_millis((shared.options.unreachable_after_ms / 20).clamp(1, 100));
+    let period_ms = (shared.options.unreachable_after_ms / 20).min(shared.options.ping_ms / 2).max(1);
+    let period = Duration::from_millis(period_ms);
     let mut ticks = tokio::time::interval(period);
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
         ticks.tick().await;
         for (node, link) in &*shared.links.load_full() {
+            link.queue.ping_after(shared.options.ping_ms / period_ms);
             let heard = locked(&link.incoming_stream).as_ref().map(|at| (at.incarnation, at.meter.heard_ms()));
             if let Some((incarnation, at_ms)) = heard {
                 shared.step(Event::Heard { node: *node, incarnation, at_ms });

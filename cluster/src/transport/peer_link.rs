@@ -12,10 +12,11 @@ use wire::peer_link_request;
 
 use super::Introduction;
 use super::dictionary::Dictionary;
+use super::executor::InlineExecutor;
 use super::grpc::{Failure, IncomingStream, PeerLink, Shared};
 use super::handshake::{self, Authenticated, Caller, HandshakeError, PeerRegistry as _, Purpose, Refusal};
 use super::listener::Meter;
-use super::send_queue::{Reassembler, StreamToken};
+use super::send_queue::{Batch, Reassembler, StreamToken};
 use crate::liveness::Event;
 
 /// A peer link that was open for at least this long reconnects without backoff when it breaks.
@@ -85,7 +86,7 @@ struct Opened {
 async fn open(shared: &Arc<Shared>, link: &Arc<PeerLink>) -> Result<Opened, HandshakeError> {
     let limit = Duration::from_millis(shared.options.handshake_ms);
     let opening = async {
-        let mut client = shared.connect(&link.peer.address).await?;
+        let mut client = shared.connect(link.endpoint()?.executor(InlineExecutor(shared.runtime.clone()))).await?;
         let caller = Caller::node(&shared.identity, Purpose::PeerLink, &link.peer.name, link.peer.node);
         let (opening_tx, opening_rx) = mpsc::channel(2);
         let (token_tx, token_rx) = oneshot::channel();
@@ -167,7 +168,10 @@ fn outgoing(
         if let Some(token_rx) = outgoing.token_rx.take() {
             (outgoing.token, outgoing.callee) = token_rx.await.ok()?;
         }
-        let mut envelopes = outgoing.take().await?;
+        let Batch { mut envelopes, writable } = outgoing.link.queue.take(&outgoing.token).await?;
+        if writable {
+            outgoing.shared.inbox().peer_link_writable(outgoing.link.peer.node);
+        }
         yield_if_shared(&envelopes).await;
         outgoing.dictionary.compress(&mut envelopes);
         if outgoing.shared.identity.membership.is_foreign(&outgoing.callee) {
@@ -183,24 +187,6 @@ fn outgoing(
 async fn yield_if_shared(batch: &[wire::Envelope]) {
     if batch.iter().any(|piece| piece.is_shared) {
         tokio::task::yield_now().await;
-    }
-}
-
-impl OutgoingStream {
-    /// Takes the next batch from the send queue. After `ping_ms` without envelopes, returns an empty batch as a
-    /// heartbeat.
-    async fn take(&self) -> Option<Vec<wire::Envelope>> {
-        let idle = Duration::from_millis(self.shared.options.ping_ms);
-        match tokio::time::timeout(idle, self.link.queue.take(&self.token)).await {
-            Ok(Some(batch)) => {
-                if batch.writable {
-                    self.shared.inbox().peer_link_writable(self.link.peer.node);
-                }
-                Some(batch.envelopes)
-            }
-            Ok(None) => None,
-            Err(_elapsed) => Some(Vec::new()),
-        }
     }
 }
 

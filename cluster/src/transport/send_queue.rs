@@ -11,8 +11,10 @@
 
 use std::collections::VecDeque;
 use std::collections::hash_map::Entry;
+use std::future::poll_fn;
 use std::ops::Range;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::task::{Poll, Waker};
 
 use bytes::Bytes;
 use rustc_hash::FxHashMap;
@@ -21,12 +23,14 @@ use warren_proto::transport as wire;
 
 use super::dictionary::{self, SHARED_LEN_MIN};
 use super::{Envelope, PAYLOAD_LEN_MAX, Port, SendError, SharedParts};
-use crate::GroupId;
 use crate::metrics::METRICS;
+use crate::{GroupId, inline};
 
 /// The payload bytes that one batch takes from the bulk lane. Longer payloads are fragmented. An express envelope may
 /// have to wait for a whole batch.
 pub(super) const BATCH_LEN: usize = 256 << 10;
+/// Up to this many queued bytes, a sender writes them to the socket itself. Copying more takes longer than a wake-up.
+const INLINE_BYTES_MAX: usize = 32 << 10;
 /// The maximum number of envelopes in one batch.
 const BATCH_COUNT_MAX: usize = 4_096;
 /// The queue's limits while the peer link is down: enough for the one-off messages at startup.
@@ -91,8 +95,6 @@ pub(super) struct Queue {
 #[derive(Clone, Debug, Default)]
 pub(super) struct StreamToken {
     number: u64,
-    /// Wakes the stream. Each token has its own, so that a stale stream cannot steal a wake-up.
-    filled: Arc<Notify>,
     ended: Arc<Notify>,
 }
 
@@ -121,6 +123,12 @@ struct State {
     /// The size of the queued envelopes in bytes, including their overhead.
     bytes: usize,
     token: StreamToken,
+    /// Wakes the stream while it waits for a batch. Every sender does, since the thread of the first may be held up.
+    stream: Option<Waker>,
+    /// The calls of [`Queue::ping_after`] since the last batch.
+    idle_ticks: u64,
+    /// Whether the stream gets a batch even if that is empty.
+    must_ping: bool,
     open: bool,
     /// A send was refused as full, and no batch has reported since then that the queue is writable again.
     refusing: bool,
@@ -175,10 +183,21 @@ impl Queue {
             return Err(SendError::Full(envelope));
         }
         state.push(envelope, shared);
-        if empty {
-            state.token.filled.notify_one();
+        match state.bytes <= INLINE_BYTES_MAX {
+            true => state.stream.iter().for_each(Waker::wake_by_ref),
+            false => inline::refusing(|| state.stream.take().into_iter().for_each(Waker::wake)),
         }
         Ok(())
+    }
+
+    /// Must be called at regular ticks. After `ticks` of them without a batch, the stream gets one as a heartbeat.
+    pub(super) fn ping_after(&self, ticks: u64) {
+        let mut state = self.lock();
+        state.idle_ticks += 1;
+        if state.idle_ticks >= ticks {
+            state.must_ping = true;
+            state.stream.iter().for_each(Waker::wake_by_ref);
+        }
     }
 
     /// Marks the peer link as open, and returns the token for draining the queue.
@@ -214,30 +233,26 @@ impl Queue {
         state.front_sent = 0;
         state.bytes = 0;
         state.counters.resets += 1;
-        token.filled.notify_one();
+        state.stream.take().into_iter().for_each(Waker::wake);
         token.ended.notify_one();
     }
 
     /// Takes up to about [`BATCH_LEN`] bytes of envelopes. Waits while the queue is empty. Returns `None` if the token
     /// is stale.
     pub(super) async fn take(&self, token: &StreamToken) -> Option<Batch> {
-        loop {
-            match self.try_take(token) {
-                Taken::Batch(batch) => return Some(batch),
-                Taken::Nothing => token.filled.notified().await,
-                Taken::Ended => return None,
-            }
-        }
+        poll_fn(|context| self.poll_take(token, context.waker())).await
     }
 
-    fn try_take(&self, token: &StreamToken) -> Taken {
+    fn poll_take(&self, token: &StreamToken, stream: &Waker) -> Poll<Option<Batch>> {
         let mut state = self.lock();
         if state.token.number != token.number {
-            return Taken::Ended;
+            return Poll::Ready(None);
         }
-        if state.len() == 0 {
-            return Taken::Nothing;
+        if state.len() == 0 && !state.must_ping {
+            state.stream = Some(stream.clone());
+            return Poll::Pending;
         }
+        (state.stream, state.idle_ticks, state.must_ping) = (None, 0, false);
         let envelopes = state.take_batch();
         let writable = state.refusing
             && state.bytes < self.bytes_max / 2
@@ -246,7 +261,7 @@ impl Queue {
         if writable {
             state.refusing = false;
         }
-        Taken::Batch(Batch { envelopes, writable })
+        Poll::Ready(Some(Batch { envelopes, writable }))
     }
 
     pub(super) fn counters(&self) -> Counters {
@@ -362,12 +377,6 @@ impl Counters {
         self.sent += 1;
         self.sent_bytes += len as u64;
     }
-}
-
-enum Taken {
-    Batch(Batch),
-    Nothing,
-    Ended,
 }
 
 /// Reassembles fragmented payloads.

@@ -88,7 +88,7 @@ async fn transfer(shared: &Arc<Shared>, link: &PeerLink, source: Source) -> Resu
     let limit = Duration::from_millis(shared.options.handshake_ms);
     let (requests_tx, requests_rx) = mpsc::channel(2);
     let opening = async {
-        let mut client = shared.connect(&link.peer.address).await?;
+        let mut client = shared.connect(link.endpoint()?).await?;
         let caller = Caller::node(&shared.identity, Purpose::Snapshot, &link.peer.name, link.peer.node);
         let _room = requests_tx.send(handshake::first_message::<wire::SnapshotRequest>(&caller)).await;
         let mut responses = client.snapshot(ReceiverStream::new(requests_rx)).await?.into_inner();

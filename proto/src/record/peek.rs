@@ -3,7 +3,7 @@
 use super::{
     BATCH_HEADER_LEN, Command, KIND_BROADCAST, KIND_DELETE, KIND_EARLY_RECEIPTS, KIND_END_HANDOVER, KIND_GET,
     KIND_GRANT, KIND_MODIFY, KIND_PUBLISH, KIND_PURGE, KIND_REPLIES_RECEIVED, KIND_RESTORE, KIND_SETTLE, KIND_STAT,
-    Result, SessionId, Stored, batches, take_long, take_u8, take_u32, take_u64,
+    Outcome, Result, SessionId, Stored, batches, take_long, take_u8, take_u32, take_u64,
 };
 use crate::queue;
 
@@ -45,13 +45,21 @@ pub fn only_settles(batch: &[u8]) -> bool {
         })
 }
 
+/// Whether a batch only acknowledges deliveries, outside a transaction. Its session does not wait for its commit.
+pub fn only_acknowledges(batch: &[u8]) -> bool {
+    let is_ack = |(kind, payload): (u8, &[u8])| kind == KIND_SETTLE && payload.first() == Some(&(Outcome::Ack as u8));
+    only_settles(batch) && commands(batch).all(|command| is_ack(command) || command.0 == KIND_EARLY_RECEIPTS)
+}
+
 /// The kinds of a batch's commands.
 fn kinds(batch: &[u8]) -> impl Iterator<Item = u8> {
+    commands(batch).map(|(kind, _)| kind)
+}
+
+/// The kind and the payload of each of a batch's commands.
+fn commands(batch: &[u8]) -> impl Iterator<Item = (u8, &[u8])> {
     let mut rest = batch.get(BATCH_HEADER_LEN..).unwrap_or_default();
-    std::iter::from_fn(move || {
-        let kind = take_u8(&mut rest, "command kind").ok()?;
-        take_long(&mut rest, "command").is_ok().then_some(kind)
-    })
+    std::iter::from_fn(move || Some((take_u8(&mut rest, "command kind").ok()?, take_long(&mut rest, "command").ok()?)))
 }
 
 /// The session and its read, if that is what `bytes` holds.

@@ -190,6 +190,11 @@ impl Preview {
         })
     }
 
+    /// The number of ready messages after the uncommitted commands.
+    pub fn backlog(&self) -> u64 {
+        self.machine.backlog()
+    }
+
     /// Appends the early deliveries to a session that are not committed yet, for a resync.
     pub fn repeat(&self, committed: &QueueMachine, session: SessionId, out: &mut Vec<Early>) {
         let sent = self.uncommitted.iter().take(self.sent);

@@ -23,6 +23,15 @@ pub enum Refused {
     Closed,
 }
 
+impl<M> From<SendError<M>> for Refused {
+    fn from(error: SendError<M>) -> Self {
+        match error {
+            SendError::Full(_) => Self::Full,
+            SendError::Closed(_) => Self::Closed,
+        }
+    }
+}
+
 /// A FIFO queue of messages for one receiver.
 pub trait Mailbox<M>: Debug + Send + Sync {
     /// Enqueues `message` unless the mailbox is full.
@@ -38,10 +47,7 @@ where
     M::Result: Send,
 {
     fn offer(&self, message: M) -> Result<(), Refused> {
-        self.try_send(message).map_err(|error| match error {
-            SendError::Full(_) => Refused::Full,
-            SendError::Closed(_) => Refused::Closed,
-        })
+        Ok(self.try_send(message)?)
     }
 
     #[expect(clippy::disallowed_methods, reason = "the callers bound what they send, each says by what")]

@@ -14,9 +14,9 @@ fn envelope(to: u64, len: usize) -> Envelope {
 }
 
 fn take(queue: &Queue, token: &StreamToken) -> Option<Batch> {
-    match queue.try_take(token) {
-        Taken::Batch(batch) => Some(batch),
-        Taken::Nothing | Taken::Ended => None,
+    match queue.poll_take(token, Waker::noop()) {
+        Poll::Ready(batch) => batch,
+        Poll::Pending => None,
     }
 }
 
@@ -91,7 +91,7 @@ fn a_reset_empties_the_queue_and_invalidates_the_token() {
     let token = queue.open();
     queue.push(envelope(1, 10)).expect("room");
     queue.reset();
-    assert!(matches!(queue.try_take(&token), Taken::Ended));
+    assert!(matches!(queue.poll_take(&token, Waker::noop()), Poll::Ready(None)));
     queue.push(envelope(2, 10)).expect("room");
     assert!(!queue.end(&token), "it has ended already");
     let token = queue.open();

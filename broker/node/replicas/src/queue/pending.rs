@@ -16,6 +16,9 @@ use super::credit::{BUDGET_BYTES, BatchId, id_of};
 /// How many publishes a throttled queue admits per millisecond. It cannot stop them: its dead letters may wait for a
 /// queue that is down, and a client's settlements may be behind its publishes on its socket.
 const THROTTLED_PER_MS: u64 = 10;
+/// So many batches of acknowledgements are worth an entry of their own. It is well below what a session may have in flight,
+/// for one queue and for all.
+const DEFERRED_BATCHES_MAX: usize = 16;
 
 #[derive(Default)]
 pub(super) struct PendingBatches {
@@ -104,6 +107,13 @@ impl PendingBatches {
     pub(super) fn reads_ready_messages(&self) -> bool {
         let mut all = self.urgent.iter().chain(self.bulk.iter().map(|bulk| &bulk.batch));
         all.any(|batch| record::reads_ready_messages(batch))
+    }
+
+    /// Whether a few acknowledgements wait, and nothing else.
+    pub(super) fn has_only_acknowledgements(&self) -> bool {
+        self.bulk.is_empty()
+            && (1..=DEFERRED_BATCHES_MAX).contains(&self.urgent.len())
+            && self.urgent.iter().all(|batch| record::only_acknowledges(batch))
     }
 
     /// Whether a session has sent this batch again while it waits.

@@ -111,8 +111,10 @@ pub struct QueueReplica {
     demand: DemandWatchers,
     ending: Ending,
     /// The operators' questions that wait for the disk, each with the index of the entry that it needs, or for an
-    /// election.
+    /// election or a commit.
     questions: Vec<(Option<u64>, Inbound)>,
+    /// Questions wait until this leader has applied this entry, which has the acknowledgements that came before them.
+    awaited_index: u64,
 }
 
 impl QueueReplica {
@@ -206,7 +208,10 @@ impl QueueReplica {
             | Inbound::Browse { .. }
             | Inbound::Query { .. }
             | Inbound::Backup { .. }
-            | Inbound::Tail { .. } => self.ask(message, now_ms)?,
+            | Inbound::Tail { .. } => {
+                self.awaited_index = self.end_deferral(now_ms).unwrap_or(self.awaited_index);
+                self.ask(message, now_ms)?;
+            }
             Inbound::DeadLetterEvent(session, event) => self.dead_letters.on_event(session, *event, now_ms),
             Inbound::WatchDemand(watcher) => self.demand.add(watcher),
             Inbound::Stop { delete } => {
@@ -514,7 +519,7 @@ impl QueueReplica {
     fn role_changed(&mut self, role: Role, term: u64, leader: Option<NodeId>, now_ms: u64) -> Result<(), Error> {
         let was = std::mem::replace(&mut self.role, role);
         if std::mem::replace(&mut self.term, term) != term || role != Role::Leader {
-            self.proposals = Proposals::default();
+            (self.proposals, self.awaited_index) = Default::default();
             self.credit = Credit::default();
             (self.driver, self.preview) = ((self.new_driver)(), None);
             self.answers.clear();

@@ -23,35 +23,32 @@ pub(super) struct QueueTimer {
 
 impl QueueTimer {
     /// Starts or changes the timer so that it calls `on_timer` at the machine's deadline `due` or at `check_ms`,
-    /// whichever is first. It can fire too early.
-    pub(super) fn arm<A>(
+    /// whichever is first. It can fire too early. `on_timer` must call [`QueueTimer::fired`].
+    pub(super) fn arm<A: Actor<Context = Context<A>>>(
         &mut self,
         ctx: &mut Context<A>,
         due: Option<Deadline>,
         check_ms: Option<u64>,
         on_timer: impl FnOnce(&mut A, &mut Context<A>) + 'static,
-    ) where
-        A: Actor<Context = Context<A>> + HasTimer,
-    {
-        let Some(due_ms) = self.schedule.update(due, check_ms) else {
-            return;
-        };
-        if let Some((timer, armed_ms)) = self.timer {
-            if armed_ms <= due_ms.saturating_add(SLACK_MS) {
-                return;
-            }
+    ) {
+        let Some(due_ms) = self.missed_ms(due, check_ms) else { return };
+        if let Some((timer, _)) = self.timer {
             ctx.cancel_future(timer);
         }
         let delay = Duration::from_millis(due_ms.saturating_sub(now_ms()).clamp(1, DELAY_MAX_MS));
-        let timer = ctx.run_later(delay, |actor: &mut A, ctx| {
-            actor.queue_timer().timer = None;
-            on_timer(actor, ctx);
-        });
-        self.timer = Some((timer, due_ms));
+        self.timer = Some((ctx.run_later(delay, on_timer), due_ms));
     }
 
-    /// Whether the machine's deadline has passed and a log entry must be requested for it. If so, records the request.
-    pub(super) fn needs_entry(&mut self, now_ms: u64) -> bool {
+    /// Records the machine's deadline `due`. Returns the time that the timer has to be armed for, unless it fires by then.
+    pub(super) fn missed_ms(&mut self, due: Option<Deadline>, check_ms: Option<u64>) -> Option<u64> {
+        let is_missed =
+            |due_ms: &u64| self.timer.is_none_or(|(_, armed_ms)| armed_ms > due_ms.saturating_add(SLACK_MS));
+        self.schedule.update(due, check_ms).filter(is_missed)
+    }
+
+    /// Returns whether the machine's deadline has passed and a log entry must be requested for it. If so, records the request.
+    pub(super) fn fired(&mut self, now_ms: u64) -> bool {
+        self.timer = None;
         self.schedule.needs_entry(now_ms)
     }
 
@@ -62,9 +59,4 @@ impl QueueTimer {
         }
         *self = Self::default();
     }
-}
-
-/// An actor that has a [`QueueTimer`].
-pub(super) trait HasTimer {
-    fn queue_timer(&mut self) -> &mut QueueTimer;
 }

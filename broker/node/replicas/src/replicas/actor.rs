@@ -135,7 +135,7 @@ impl Start for Starter {
     }
 
     fn replica(&self, replica: SupervisedReplica) -> MailboxRef<Inbound> {
-        Arc::new(QueueActor::start(self.threads.next(), replica).recipient())
+        QueueActor::start(self.threads.next(), replica)
     }
 }
 

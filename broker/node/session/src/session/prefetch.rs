@@ -83,6 +83,10 @@ impl Session {
             self.set_allowance(consumer, None);
         }
         self.add_work(steps);
+        if limit > 0 {
+            // A share only moves to another queue once its own has applied everything.
+            self.queues.await_settlements();
+        }
         self.rebalance(channel);
         if self.ledgers.requesting(channel).prefetch.is_lowering() { Operation::Prefetch.wait() } else { DONE }
     }

@@ -180,6 +180,8 @@ pub struct Queues {
     /// Whether classic queues may deliver this session's messages, and deliver to its new consumers, before the publishes
     /// are committed. A failure can then duplicate a message, so this is not for transactions or for moving messages.
     pub(super) speculates: bool,
+    /// Whether the session needs its acknowledgements committed at once.
+    awaits_settlements: bool,
     /// The number of ticks since the session last heard of a queue.
     pub(super) silent_ticks: u8,
     unapplied_bytes: usize,
@@ -235,6 +237,14 @@ impl Queues {
     /// queue will be told, see [`QueueClient::settle`].
     pub(super) fn settle(&mut self, outcome: Outcome, group: u64, message: u64, consumer: u32, now_ms: u64) -> bool {
         self.known(group).is_some_and(|client| client.settle(outcome, message, consumer, now_ms))
+    }
+
+    /// From now on no leader defers this session's acknowledgements, those that are sent included.
+    pub(super) fn await_settlements(&mut self) {
+        if !std::mem::replace(&mut self.awaits_settlements, true) {
+            let unapplied = self.entries.iter().filter(|(_, entry)| !entry.client.is_all_applied());
+            unapplied.map(|(group, _)| *group).collect::<Vec<_>>().into_iter().for_each(|group| _ = self.client(group));
+        }
     }
 
     /// Removes a deleted queue. `out` gets the outcome of everything that waited for it.
@@ -354,6 +364,10 @@ impl Queues {
     /// resend skipped deliveries if the client's output has room.
     pub fn flush(&mut self, unwritten: OutputBacklog, now_ms: u64, sender: &mut impl BatchSender) {
         self.has_unsent = false;
+        // Deferred acknowledgements would keep their queues in the window.
+        if self.entries.len() > FANOUT_WIDTH {
+            self.await_settlements();
+        }
         self.flush_dirty(unwritten, now_ms, sender);
         while self.window.len < FANOUT_WIDTH
             && let Some(group) = self.window.line.pop_front()
@@ -401,6 +415,9 @@ impl Queues {
                 continue;
             };
             entry.dirty = false;
+            if self.awaits_settlements {
+                entry.client.await_settlements(now_ms);
+            }
             entry.client.seal(now_ms);
             let is_admitted = self.window.admits(entry, now_ms);
             let (client, mut is_down) = (&mut entry.client, false);

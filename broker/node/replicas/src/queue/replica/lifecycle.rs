@@ -164,6 +164,7 @@ impl QueueReplica {
             demand: Default::default(),
             ending: Default::default(),
             questions: Vec::new(),
+            awaited_index: 0,
             queue,
         }
     }

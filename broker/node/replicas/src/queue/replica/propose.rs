@@ -5,6 +5,9 @@
 //!
 //! Nobody waits for the commit of settlements and gets whose deliveries leave early. They are collected for an
 //! interval, because a round of Raft for each would take most of the processor time.
+//!
+//! Nor does anybody wait for an acknowledgement while no message is ready. It is deferred, and rides with the next publish.
+//! A session that begins to wait for it says so with one more command.
 
 use bytes::Bytes;
 use warren_cluster::group::{ProposeError, Role};
@@ -18,6 +21,8 @@ const ENTRIES_AT_ONCE: u64 = 2;
 /// The interval between proposals while [`ENTRIES_AT_ONCE`] or more entries are uncommitted. So the slower the disks
 /// are, the more entries are in flight, and each sync writes all that have arrived since the previous sync.
 const PROPOSE_INTERVAL_MS: u64 = 2;
+/// An acknowledgement is deferred for this long, or until the Raft tick after that.
+const DEFERRED_MS: u64 = 75;
 /// Publishes wait while the uncommitted entries have this size.
 const UNCOMMITTED_BYTES_MAX: u64 = 8 << 20;
 
@@ -35,6 +40,8 @@ pub(super) struct Proposals {
     is_awaited: bool,
     /// When this leader last proposed an entry.
     proposed_ms: u64,
+    /// Since when the waiting acknowledgements are deferred.
+    deferred_ms: Option<u64>,
     /// When to propose the waiting commands, unless a commit or a message comes first.
     pub(super) next_ms: Option<u64>,
 }
@@ -57,7 +64,7 @@ impl QueueReplica {
 
     pub(super) fn propose(&mut self, now_ms: u64) {
         self.proposals.next_ms = None;
-        if self.role != Role::Leader || self.must_step_down() {
+        if self.role != Role::Leader || self.must_step_down() || self.defers(now_ms) {
             return;
         }
         while self.has_unproposed() {
@@ -96,6 +103,27 @@ impl QueueReplica {
         self.fill_entry(true, now_ms);
         self.proposals.is_sealed |= self.proposals.has_entry();
         self.propose(now_ms);
+    }
+
+    /// Proposes the deferred acknowledgements at once. Returns the index of the last entry, if there were any.
+    pub(super) fn end_deferral(&mut self, now_ms: u64) -> Option<u64> {
+        self.proposals.deferred_ms?;
+        self.propose_now(now_ms);
+        Some(self.shell.status().last_index)
+    }
+
+    /// Whether the waiting commands are acknowledgements that can wait for the next entry. A federation link waits for the
+    /// credit that they give.
+    fn defers(&mut self, now_ms: u64) -> bool {
+        let is_drained = || match &self.preview {
+            Some(preview) => preview.backlog() == 0,
+            None => self.shell.core().in_flight() == 0 && self.machine().backlog() == 0,
+        };
+        let can_wait = !self.proposals.has_entry()
+            && self.pending.has_only_acknowledgements()
+            && self.demand.is_empty()
+            && is_drained();
+        can_wait && now_ms.abs_diff(*self.proposals.deferred_ms.get_or_insert(now_ms)) < DEFERRED_MS
     }
 
     /// Whether an entry with all waiting commands may be proposed now.

@@ -1,5 +1,6 @@
 //! Answers the operators' questions that read messages. One that needs the disk is put aside until its entry is fetched,
 //! and one for the leader until an election has ended, which the question itself may have caused by waking the queue.
+//! All wait for the commit of deferred acknowledgements, which the operator may know of.
 
 use warren_cluster::group::{Error, Role};
 use warren_directory::directory::Inbound;
@@ -13,7 +14,8 @@ const WAITING_MAX: usize = 1_024;
 impl QueueReplica {
     /// Answers a question, now or when its first entry is in memory.
     pub(super) fn ask(&mut self, question: Inbound, now_ms: u64) -> Result<(), Error> {
-        if self.is_electing(now_ms) && !matches!(question, Inbound::Describe { .. }) {
+        let awaits_leader = self.is_electing(now_ms) && !matches!(question, Inbound::Describe { .. });
+        if awaits_leader || (self.shell.status().applied < self.awaited_index && self.core().reaches_majority()) {
             self.put_aside(None, question);
             return Ok(());
         }

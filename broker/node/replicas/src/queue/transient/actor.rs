@@ -13,7 +13,7 @@ use warren_directory::mailbox::start_registered;
 use warren_machines::metadata::Queue;
 
 use super::TransientQueue;
-use crate::queue::timer::{HasTimer, QueueTimer};
+use crate::queue::timer::QueueTimer;
 
 /// The actor around a transient queue's core.
 pub struct TransientActor {
@@ -58,17 +58,11 @@ impl TransientActor {
         let (due, next_check_ms) = self.core.next_wake(now);
         self.timer.arm(ctx, due, next_check_ms, |actor, ctx| {
             actor.contained(ctx, |actor, ctx, now| {
-                let is_due = actor.timer.needs_entry(now);
+                let is_due = actor.timer.fired(now);
                 actor.core.wake(is_due, now);
                 actor.arm(ctx, now);
             });
         });
-    }
-}
-
-impl HasTimer for TransientActor {
-    fn queue_timer(&mut self) -> &mut QueueTimer {
-        &mut self.timer
     }
 }
 

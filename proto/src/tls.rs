@@ -92,4 +92,24 @@ impl Settings {
     pub fn verifying() -> Self {
         Self { verify_peer: true, fail_if_no_peer_cert: true, allows_pinning: true, ..Self::default() }
     }
+
+    /// These settings for a client, overridden by the query of its URI. Fails if a known key has an invalid value.
+    pub fn with_query(mut self, query: &[(String, String)]) -> Result<Self, String> {
+        // The first value of a key counts.
+        for (key, value) in query.iter().rev() {
+            match (key.as_str(), value.as_str()) {
+                ("cacertfile", path) => self.ca_file = Some(path.into()),
+                ("certfile", path) => self.cert_file = Some(path.into()),
+                ("keyfile", path) => self.key_file = Some(path.into()),
+                ("password", text) => self.key_password = Password(text.into()),
+                ("server_name_indication", name) => self.server_name = Some(name.into()),
+                ("depth", text) => self.depth = text.parse().map_err(|_| "depth is not a number in its range")?,
+                ("verify", "verify_peer") => self.verify_peer = true,
+                ("verify", "verify_none") => self.verify_peer = false,
+                ("verify", _) => return Err("verify is not verify_peer or verify_none".to_owned()),
+                _ => {}
+            }
+        }
+        Ok(self)
+    }
 }

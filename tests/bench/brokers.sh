@@ -2,7 +2,7 @@
 # Expects $TOP, $out (the report's directory), $nodes, $spread; starts and stops $broker's processes.
 #
 # $sync_ms (default 0) adds that many milliseconds to every sync of either broker, by preloading slow_disk.c.
-# $read_ms does the same for reads.
+# $read_ms does the same for reads. With $tls set to 1, Warren's AMQP clients and its nodes use TLS.
 #
 # WARREN_BENCH_RABBITMQ: a script that runs RabbitMQ on 127.0.0.1:5681 and so on: `up N` starts an empty cluster of N
 #   nodes, `down` stops it and deletes its data. Without it only Warren is measured. It has to pass SYNC_MS, READ_MS and
@@ -31,7 +31,9 @@ failed=0
 running=''
 # The processes in the background that must not outlive the script.
 clients=()
-sync_ms=${sync_ms:-0} read_ms=${read_ms:-0}
+sync_ms=${sync_ms:-0} read_ms=${read_ms:-0} tls=${tls:-0}
+# How far above its AMQP ports Warren has those with TLS.
+TLS_OFFSET=100
 
 # prepare ONLY: lists the brokers to measure in `brokers`, and sets up the tools and the report's directory.
 prepare() {
@@ -75,6 +77,7 @@ facts() {
   echo "spread=$spread"
   echo "sync_ms=$sync_ms"
   echo "read_ms=$read_ms"
+  echo "tls=$tls"
 }
 
 # base_of BROKER: its first port for the protocol $scheme, by default AMQP.
@@ -111,6 +114,7 @@ start() {
   if [ "$1" = warren ]; then
     rm -rf "$WARREN_CLUSTER_DIR"
     [ -x "$script" ] || script=$TOP/deploy/cluster.sh
+    [ "$tls" = 0 ] || slower+=("WARREN_TLS_BASE=$((WARREN_AMQP_BASE + TLS_OFFSET))")
     "${slower[@]}" "WARREN_NODES=$nodes" "$script" up
   elif [ "$1" = mosquitto ]; then
     start_mosquitto "${slower[@]}"
@@ -156,14 +160,18 @@ cleanup() {
 
 # perf FILE OPTION...: one run against $broker; its result goes to FILE.json, or its error stays in FILE.err.
 perf() {
-  local file=$1 base n pid options=()
+  local file=$1 base n pid options=() scheme=${scheme:-amqp} query=''
   shift
   base=$(base_of "$broker")
+  for pid in $(pids_of "$broker"); do options+=(--watch "$pid"); done
+  if [ "$tls-$broker-$scheme" = 1-warren-amqp ]; then
+    scheme=amqps base=$((base + TLS_OFFSET)) query=$WARREN_CLUSTER_DIR/tls
+    query="?cacertfile=$query/ca.pem&certfile=$query/client.pem&keyfile=$query/client.key"
+  fi
   for n in $(seq 0 $((nodes - 1))); do
-    options+=(--uri "${scheme:-amqp}://${login:-guest:guest}@127.0.0.1:$((base + n))")
+    options+=(--uri "$scheme://${login:-guest:guest}@127.0.0.1:$((base + n))$query")
     [ "$spread" = 1 ] || break
   done
-  for pid in $(pids_of "$broker"); do options+=(--watch "$pid"); done
   if ! "$PERF" "${options[@]}" --quiet --json "$file.json" "$@" >"$file.txt" 2>"$file.err"; then
     # shellcheck disable=SC2034 # as above
     failed=1

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Warren and RabbitMQ under the same load on this machine, one after the other in several rounds.
 #   compare.sh --out DIR [--rounds N] [--seconds S] [--warmup S] [--only warren|rabbitmq] [--workloads LETTERS]
-#              [--nodes N] [--waiting N] [--spread] [--sync-ms MS] [--read-ms MS]
+#              [--nodes N] [--waiting N] [--spread] [--sync-ms MS] [--read-ms MS] [--tls]
 # Workloads: a  1 queue, 16 B, up to 1,000 unconfirmed messages      g  consuming those
 #            b  the same with 1 KiB                                  h  a topic exchange of 10 and of 10,000 bindings
 #            c  1 KiB, waiting for each confirm                         (Warren alone)
@@ -16,10 +16,12 @@
 #            v, w, x  as a, b and l, over AMQP 1.0                 y  calls of 256 B through a request and a reply queue
 #            z  200 kB to 500 queues: the rate, and what a node writes to its disk
 #            D  as b, but every message passes through another queue as a dead letter
+#            L  120 messages/s over 6 queues, each confirmed and acknowledged: the processor time for one
 # Default: 3 rounds of 10 s each after 3 s of warmup, all workloads, 3 nodes, 200,000 waiting messages; all connections
 # go to the first node, or are spread over the nodes with --spread. Messages are persistent and the queues durable where
 # nothing else is said; RabbitMQ is measured with quorum queues, and with classic queues, which only one node has.
 # With --sync-ms every sync takes MS milliseconds longer, as on a network volume, and with --read-ms every read.
+# With --tls, Warren's clients and the links between its nodes use TLS. RabbitMQ's do not.
 # Writes DIR/compare.md, DIR/compare.json and each run's result to DIR/runs. The status is 0 if every run succeeded.
 # The environment: see brokers.sh.
 set -euo pipefail
@@ -30,7 +32,7 @@ TOP=$(cd "$(dirname "${BASH_SOURCE[0]}")/../.." && pwd)
 # shellcheck source-path=SCRIPTDIR source=workloads.sh
 . "$TOP/tests/bench/workloads.sh"
 
-out='' rounds=3 seconds=10 warmup=3 only='' workloads=abcdefghijklmnopqrstuvwxyzD spread=0 nodes=3 waiting=200000
+out='' rounds=3 seconds=10 warmup=3 only='' workloads=abcdefghijklmnopqrstuvwxyzDL spread=0 nodes=3 waiting=200000
 sync_ms=0 read_ms=0
 while [ $# -gt 0 ]; do
   case $1 in
@@ -44,6 +46,7 @@ while [ $# -gt 0 ]; do
     --waiting) waiting=${2:?} ;;
     --sync-ms) sync_ms=${2:?} ;;
     --read-ms) read_ms=${2:?} ;;
+    --tls) tls=1; shift; continue ;;
     --spread) spread=1; shift; continue ;;
     -h | --help) usage; exit 0 ;;
     *) usage >&2; exit 64 ;;
@@ -51,7 +54,7 @@ while [ $# -gt 0 ]; do
   shift 2
 done
 # shellcheck disable=SC2015 # each of them must hold
-[ -n "$out" ] && [[ $rounds$waiting =~ ^[1-9][0-9]*$ ]] && [[ $workloads =~ ^[a-zD]+$ ]] && [[ $nodes =~ ^[1-9]$ ]] &&
+[ -n "$out" ] && [[ $rounds$waiting =~ ^[1-9][0-9]*$ ]] && [[ $workloads =~ ^[a-zDL]+$ ]] && [[ $nodes =~ ^[1-9]$ ]] &&
   [[ $sync_ms =~ ^[0-9]+(\.[0-9]+)?$ ]] && [[ $read_ms =~ ^[0-9]+(\.[0-9]+)?$ ]] &&
   [[ $only =~ ^(warren|rabbitmq|)$ ]] || { usage >&2; exit 64; }
 

@@ -6,6 +6,7 @@
 # close in time, so a shared machine's changing speed affects both alike. AFTER generates the load for both.
 # PAIRS should be a multiple of 4, so that both builds get each placement on threads equally often.
 # With sync_ms=MS in the environment, every sync takes that much longer, and with read_ms=MS every read.
+# With tls=1, clients and nodes use TLS.
 # With token=1, AFTER's clients log in with an OAuth 2 token of 100 scopes, in place of a password.
 # For each workload, prints AFTER's rate and p99 divided by BEFORE's: the geometric mean over the pairs, with its standard error.
 # A row is marked if it is slower by more than a tenth and by more than twice that error.
@@ -18,7 +19,7 @@ TOP=$(cd "$(dirname "${BASH_SOURCE[0]}")/../.." && pwd)
 # shellcheck source-path=SCRIPTDIR source=workloads.sh
 . "$TOP/tests/bench/workloads.sh"
 
-if [ $# -lt 4 ] || ! [[ $2 =~ ^[0-9]+$ && ${5:-a} =~ ^[a-zD]+$ ]] || [ "$2" -lt 2 ]; then
+if [ $# -lt 4 ] || ! [[ $2 =~ ^[0-9]+$ && ${5:-a} =~ ^[a-zDL]+$ ]] || [ "$2" -lt 2 ]; then
   usage >&2
   exit 64
 fi

@@ -19,9 +19,9 @@ def main(out):
     for _, name, title, measures in WORKLOADS:
         if ("warren", name) not in runs["before"]:
             continue
-        # The workload's first rate, and its 99th percentiles.
-        rates = [measure for measure in measures[:1] if measure[1] == "/s"]
-        for what, unit, read, more_is_better in rates + [measure for measure in measures if measure[0].endswith("p99")]:
+        # The workload's first rate or processor time, and its 99th percentiles.
+        first = [measure for measure in measures[:1] if measure[1] in ("/s", "us")]
+        for what, unit, read, more_is_better in first + [measure for measure in measures if measure[0].endswith("p99")]:
             before, after = ([read(run) for run in of_build["warren", name]] for of_build in runs.values())
             logarithms = [math.log(new / old) for old, new in zip(before, after)]
             ratio = math.exp(statistics.mean(logarithms))

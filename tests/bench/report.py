@@ -91,6 +91,7 @@ WORKLOADS = [
     ("x", "x", "AMQP 1.0: a backlog of 256 B, 1 worker with credit 1", [CONSUMED]),
     ("y", "y", "calls of 256 B, one at a time, through two durable queues",
      [("calls", *CONSUMED[1:]), latency("deliver", "p50", "round trip"), latency("deliver", "p99", "round trip")]),
+    ("L", "light", "120 messages/s over 6 queues", [BROKER_CPU, latency("confirm", "p50"), latency("deliver", "p99")]),
     ("z", "z", "fanout exchange to 500 queues, 200 kB", [("confirmed", "/s", at("confirmed", "per_s"), True)]),
     ("z", "zdisk", "the same", [("written to the busiest node's disk per message", "kB", written_kb, False)]),
 ]
@@ -186,6 +187,7 @@ def markdown(facts, servers, rows, topic, light, failures):
         f"{facts['date']}; median (least to most) of {facts['rounds']} rounds of {facts['seconds']} s "
         f"after {facts['warmup']} s of warmup.",
         f"Where nothing else is said, persistent messages, prefetch 500, an acknowledgement for every 100; all connections {connections}.",
+        *(["Warren's clients and its nodes use TLS."] if facts["tls"] == "1" else []),
         *([f"Every sync takes {facts['sync_ms']} ms longer than this disk needs."] if facts["sync_ms"] != "0" else []),
         *([f"Every read takes {facts['read_ms']} ms longer than this disk needs."] if facts["read_ms"] != "0" else []),
         "",

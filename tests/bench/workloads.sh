@@ -66,6 +66,12 @@ outpaced() {
   timed p --size 1024 --confirm 1000 --consumers 4 "$@"
 }
 
+# The load of most brokers. It runs for longer than the others, because the nodes' processor time is counted in steps of 10 ms.
+light() {
+  local ACKS=(--prefetch 10 --ack-every 1) seconds=$((seconds < 5 ? 5 : seconds)) spread=1
+  timed light --size 200 --confirm 1 --rate 120 --queues 6 "$@"
+}
+
 calls() {
   local ACKS=(--prefetch 1)
   timed y --calls --size 256 "$@"
@@ -136,6 +142,7 @@ measure() {
   ! wants t || timed t --size 1024 --confirm 1 --publishers 200 "${durable[@]}"
   ! wants u || timed u --size 1024 --confirm 100 --queues 100 --publishers 100 --consumers 100 "${durable[@]}"
   ! wants y || calls "${durable[@]}"
+  ! wants L || light "${durable[@]}"
   durable+=(--protocol amqp10)
   ! wants v || timed v --size 16 --confirm 1000 "${durable[@]}"
   ! wants w || timed w --size 1024 --confirm 1000 "${durable[@]}"

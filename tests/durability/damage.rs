@@ -52,6 +52,11 @@ fn newest(cluster: &Cluster, node: usize, ending: &str) -> Option<PathBuf> {
         .max()
 }
 
+/// The store would take the latest writes from there, and need no repair.
+fn lose_journal(cluster: &Cluster, node: usize) {
+    fs::remove_file(cluster.data(node).join("log/JOURNAL")).expect("a store has a journal");
+}
+
 /// Corrupts a few bytes at an offset given in thousandths of the file's used length.
 fn damage(path: &Path, thousandths: usize) {
     let mut bytes = fs::read(path).expect("the store can be read");
@@ -108,6 +113,7 @@ fn in_file(ending: &'static str, thousandths: usize) -> impl Fn(&mut Cluster) {
             cluster.start_node(2);
             cluster.kill(2);
         }
+        lose_journal(cluster, 2);
         let file = newest(cluster, 2, ending).unwrap_or_else(|| panic!("no .{ending} file"));
         damage(&file, thousandths);
     }
@@ -122,11 +128,15 @@ fn a_node_recovers_from_corruption_in_the_middle_of_its_log() {
 fn a_node_recovers_from_a_truncated_or_missing_log() {
     let log = |cluster: &Cluster| newest(cluster, 2, "log").expect("a store has a log");
     one_of_three("log, cut", |cluster| {
+        lose_journal(cluster, 2);
         let bytes = fs::read(log(cluster)).expect("the store can be read");
         let used = bytes.iter().rposition(|byte| *byte != 0).unwrap_or(0);
         fs::write(log(cluster), &bytes[..used / 2]).expect("the store can be written");
     });
-    one_of_three("log, missing", |cluster| fs::remove_file(log(cluster)).expect("it exists"));
+    one_of_three("log, missing", |cluster| {
+        lose_journal(cluster, 2);
+        fs::remove_file(log(cluster)).expect("it exists");
+    });
 }
 
 #[test]
@@ -232,6 +242,7 @@ fn a_node_with_a_damaged_store_does_not_help_elect_a_leader_that_lacks_confirmed
     forgetful("damaged majority", |cluster| {
         let file = newest(cluster, 1, "log").expect("a store has a log");
         damage(&file, 600);
+        lose_journal(cluster, 1);
     });
 }
 

@@ -94,6 +94,8 @@ pub(crate) struct Client {
     no_ack: bool,
     /// In the drain phase the client acks every delivery, and publishes only until each queue has confirmed once more.
     pub(crate) draining: bool,
+    /// Whether it only listens.
+    pub(crate) is_paused: bool,
     /// The catalog of the client's node, for the routing checker. It does not affect what the client does.
     pub(crate) catalog: Option<Arc<Catalog>>,
 }
@@ -149,6 +151,7 @@ impl Client {
             prefetch: 0,
             no_ack: false,
             draining: false,
+            is_paused: false,
             catalog: None,
         }
     }
@@ -618,7 +621,7 @@ impl Client {
 
     /// Performs the client's next action.
     pub(crate) fn act(&mut self, now_ms: u64, options: &Options, random: &mut Random, checker: &mut Checker) {
-        if self.phase != Phase::Running {
+        if self.phase != Phase::Running || self.is_paused {
             return;
         }
         if self.is_amqp10 && self.purpose != Purpose::Publish {

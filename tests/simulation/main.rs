@@ -11,6 +11,7 @@
 //! SIMULATION_LEASES=1 SIMULATION_SEEDS=500 ...        # every seed binds a queue while a node is away
 //! SIMULATION_REDUNDANCY=1 SIMULATION_SEEDS=500 ...    # every seed grows a cluster, or cuts a node off
 //! SIMULATION_DORMANCY=1 SIMULATION_SEEDS=500 ...      # every seed counts what idle queues cost a failover
+//! SIMULATION_COUNTS=1 SIMULATION_SEEDS=500 ...        # every seed counts what a message costs
 //! SIMULATION_MARKS=1 SIMULATION_SEEDS=500 ...         # prints the marks that each seed reaches
 //! SIMULATION_TRACE=info SIMULATION_SEED=17 ...        # with node logs
 //! SIMULATION_MISTAKE=HidesLoss SIMULATION_SEED=17 ... # with a bug from `mutation.rs`
@@ -181,6 +182,7 @@ fn random_seeds_violate_no_invariant() {
             "SIMULATION_LEASES",
             "SIMULATION_REDUNDANCY",
             "SIMULATION_DORMANCY",
+            "SIMULATION_COUNTS",
         ]
         .into_iter()
         .any(|name| number(name).is_some());

@@ -195,9 +195,13 @@ pub(crate) enum Mutation {
     MissesDeadline,
     /// Dormant replicas never find out that they are behind.
     NeverCompares,
+    /// A leader does not tick for the acknowledgements that it has deferred.
+    ForgetsDeferred,
+    /// A leader proposes each acknowledgement at once.
+    NeverDefersAcks,
 }
 
-pub(crate) const ALL: [Mutation; 87] = [
+pub(crate) const ALL: [Mutation; 89] = [
     Mutation::NeverSyncs,
     Mutation::ForgetsVote,
     Mutation::ForgetsTail,
@@ -285,6 +289,8 @@ pub(crate) const ALL: [Mutation; 87] = [
     Mutation::LosesWakeUp,
     Mutation::MissesDeadline,
     Mutation::NeverCompares,
+    Mutation::ForgetsDeferred,
+    Mutation::NeverDefersAcks,
 ];
 
 impl Mutation {

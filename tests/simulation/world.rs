@@ -9,7 +9,9 @@ use warren_cluster::log::LogStore as _;
 use warren_cluster::log::reader::Read;
 use warren_cluster::transport::{Envelope, OutgoingSnapshot};
 use warren_cluster::{GroupId, NodeId, version};
+use warren_directory::directory::Inbound;
 use warren_machines::metadata::GROUP;
+use warren_replicas::queue::supervisor::SupervisedReplica;
 
 pub(crate) use self::scenario::Scenario;
 use self::seats::Seat;
@@ -29,6 +31,7 @@ use super::wire::PeerLink;
 
 mod backup;
 mod bridges;
+mod counts;
 mod dormancy;
 mod features;
 mod foreign;
@@ -143,6 +146,7 @@ pub(crate) struct World {
     pub(crate) runs: u64,
     /// How many envelopes the nodes have sent.
     envelopes: u64,
+    counts: counts::Counts,
     /// How often the replicas of each group have got an actor.
     wake_ups: BTreeMap<GroupId, u64>,
     pub(crate) next_session: u64,
@@ -196,6 +200,7 @@ impl World {
             work: Random::new(seed, 5),
             runs: 0,
             envelopes: 0,
+            counts: Default::default(),
             wake_ups: BTreeMap::new(),
             next_session: 0,
             task: Task::default(),
@@ -395,6 +400,7 @@ impl World {
             Event::Ring(node, _, group) => self.ring(node, group),
             Event::Beat(node, _) => self.beat(node),
             Event::Written(node, _) => {
+                self.counts.writes += 1;
                 if let Some(process) = &self.nodes[&node].process {
                     process.disk.finish();
                 }
@@ -579,6 +585,13 @@ impl World {
                     u64::from(self.nodes[&id].process.as_ref().is_some_and(|it| it.dormant.contains_key(&group)));
                 letter
             }
+            (Target::Queue(group), letter @ Letter::Inbound(Inbound::Batch { .. }))
+                if self.mutation == Some(Mutation::NeverDefersAcks) =>
+            {
+                let answer = tokio::sync::oneshot::channel().0;
+                process.directory.deliver(group, Inbound::Describe { in_detail: false, answer });
+                letter
+            }
             (_, letter) => letter,
         };
         let process = self.nodes.get_mut(&id).and_then(|node| node.process.as_mut());
@@ -748,7 +761,11 @@ impl World {
         let filled = process.boxes.take_filled();
         let waiting = process.waiting_sessions();
         let unticked = process.queues.iter().filter(|(group, _)| !process.ticking.contains(group));
-        let needs = Vec::from_iter(unticked.filter(|(_, replica)| replica.needs_ticks()).map(|(group, _)| *group));
+        let needs_ticks = |replica: &SupervisedReplica| match self.mutation {
+            Some(Mutation::ForgetsDeferred) => replica.replica().is_some_and(|replica| replica.core().is_active()),
+            _ => replica.needs_ticks(),
+        };
+        let needs = Vec::from_iter(unticked.filter(|(_, replica)| needs_ticks(replica)).map(|(group, _)| *group));
         let sweep_us = process.arm_sweep(wall_ms, now_us);
         let writes = process.disk.begin();
         let wall_ms = node.wall_ms(now_us);
@@ -760,6 +777,7 @@ impl World {
         sweep_us.into_iter().for_each(|at_us| self.at(at_us, Event::Tick(id, number, Target::Sweep)));
         self.envelopes += out.len() as u64;
         for (to, envelope) in out {
+            self.counts.note(&envelope);
             self.send(id, to, envelope);
         }
         for (to, snapshot) in snapshots {

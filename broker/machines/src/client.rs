@@ -33,8 +33,11 @@ pub use self::stream::Share;
 use self::stream::StreamReader;
 use crate::base::REFUSED_WINDOW;
 
-/// The maximum number of batches in flight: sent to the queue and not answered yet.
+/// The maximum number of batches in flight: sent to the queue and not answered yet. They can all be in its mailbox.
 const SENT_BATCHES_MAX: usize = 128;
+/// Up to this many, each new delivery allows one more, because it shows that the leader takes them in. A worker with a
+/// prefetch limit of 1 sends a batch for each message, and goes on during the commit.
+pub const PACED_BATCHES_MAX: usize = 768;
 /// The maximum total size of the batches in flight, unless the queue gives less credit. A single larger batch is still
 /// sent.
 const SENT_BYTES_MAX: usize = 4 << 20;
@@ -55,9 +58,6 @@ const ARRIVING_MS: u64 = 5_000;
 const REPEAT_MS: u64 = 250;
 /// A command without an effect.
 const NO_OP: Command<'static> = Command::RepliesReceived(queue::RepliesReceived { upto: 0 });
-// The commands in flight must fit in `REFUSED_WINDOW`, after which the queue forgets refusals. Each batch can have one
-// extra command, which acknowledges received refusals.
-const _: () = assert!(SENT_BATCHES_MAX as u64 * (BATCH_COMMANDS_MAX as u64 + 1) <= REFUSED_WINDOW);
 
 /// Identifies a channel within its connection. `number` alone does not, because it is reused after a channel is closed;
 /// `number` and `opening` together are unique.
@@ -270,6 +270,8 @@ pub struct QueueClient {
     progress_ms: u64,
     /// When the last new delivery arrived.
     delivered_ms: u64,
+    /// Whether that was after the last batch was sent.
+    has_new_delivery: bool,
     rewound_ms: u64,
     resynced_ms: u64,
     /// How often batches or resync requests were repeated since the queue has last answered or got a new leader.
@@ -504,14 +506,19 @@ impl QueueClient {
 
     #[inline]
     fn next_batch(&mut self) -> Option<Bytes> {
+        let oldest = self.unapplied.front()?.first;
         let batch = self.unapplied.get_mut(self.sent)?;
-        let full = self.sent >= SENT_BATCHES_MAX || self.sent_bytes + batch.bytes.len() > self.credit_bytes;
+        let full = self.sent >= if self.has_new_delivery { PACED_BATCHES_MAX } else { SENT_BATCHES_MAX }
+            || self.sent_bytes + batch.bytes.len() > self.credit_bytes
+            // The queue forgets refusals that are older.
+            || batch.last - oldest >= REFUSED_WINDOW;
         if full && self.sent > 0 {
             return None;
         }
         if batch.sends > 0 {
             Speculation::set_resent(&mut batch.bytes, true);
         }
+        self.has_new_delivery = false;
         batch.sends += 1;
         self.sent += 1;
         self.sent_bytes += batch.bytes.len();

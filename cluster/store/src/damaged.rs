@@ -53,7 +53,7 @@ impl DamagedStore {
             let recovery = Recovery::of(&db, &files).ok().filter(|recovery| view.is_some() && recovery.has_batches());
             let replayed = recovery.and_then(|recovery| {
                 let db = DB::open_cf_descriptors(&options, directory, families(Sizes::MAX)).ok()?;
-                recovery.replay(&db, &files).ok().map(|()| db)
+                recovery.replay(&db).ok().map(|()| db)
             });
             Ok((replayed.unwrap_or(db), view))
         };

@@ -64,7 +64,7 @@ impl Disk {
             fill(&mut commit)?;
             let Commit { mut batch, records, .. } = commit;
             let sync = sync || records.is_some();
-            let is_durable = journal.prepare(&self.db, &mut batch, records)?;
+            let is_durable = journal.prepare(&self.db, &mut batch, records, sync)?;
             let mut options = WriteOptions::default();
             options.set_sync(sync && !is_durable);
             self.db.write_opt(batch, &options).map_err(io::Error::other)?;

@@ -1,15 +1,20 @@
 //! Makes a write durable with one sync, whether or not it has records in a blob file, and recovers from a crash.
 //!
 //! ```text
-//! without such records:  its batch ─▶ RocksDB ─▶ sync of the write-ahead log
-//! with them:             records, journal ─▶ sync of the blob file ─▶ its batch ─▶ RocksDB
+//! with such records:  records, journal ─▶ sync of the blob file ─▶ its batch ─▶ RocksDB
+//! without them:       journal ─▶ sync of the ring ─▶ its batch ─▶ RocksDB
+//! if that is full:    its batch ─▶ RocksDB ─▶ sync of the write-ahead log; the ring begins again
 //! ```
+//!
+//! The *ring* is a file that is overwritten in place. Its sync needs no change of the file system's own data, which saves
+//! a third to a half of the requests to the disk.
 //!
 //! A *journal* is a record with copies of all batches since the last sync. A start replays those that RocksDB lacks. Its
 //! key is the store's id, by which it is also found behind damage, and its payload is `first_number:u64 (len:u32 batch)*`.
 //!
 //! Invariants:
 //! - RocksDB only gets the place of a record that is synced.
+//! - A journal in the ring is only overwritten after a later sync of the write-ahead log.
 //! - Each batch has a [`Mark`], in both column families. So RocksDB tells which writes it has, and where the others are.
 //! - A store that recovers fewer writes than it is known to have synced is damaged, and a start leaves it unchanged.
 //!   Otherwise an unreadable end is a torn tail. The file `SYNCED` tells what was synced, but it can lag after a power
@@ -19,6 +24,7 @@ use std::borrow::Cow;
 use std::fs::{self, File};
 use std::hash::{BuildHasher as _, RandomState};
 use std::io;
+use std::ops::Range;
 use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::path::Path;
 use std::sync::Arc;
@@ -31,6 +37,10 @@ use super::{Error, entries, keys, replicas, shows_damage, unusable};
 
 /// The name of the file with the number of the last synced write: `number:u64 complement:u64`, little-endian.
 pub(super) const SYNCED: &str = "SYNCED";
+/// The name of the ring, which has records as a blob file does.
+pub(super) const RING: &str = "JOURNAL";
+/// A longer journal does not go into the ring: writing it twice would cost more than that saves.
+const RING_JOURNAL_LEN_MAX: usize = 64 << 10;
 /// Writing a longer journal takes about as long as a second sync, which then takes its place.
 const JOURNAL_LEN_MAX: usize = 1 << 20;
 /// The writer creates this many files at a time, with one sync of the directory.
@@ -65,11 +75,11 @@ impl Mark {
         Some(Self { store_id, number, synced, file: (position >> 32) as u32, offset: position as u32 })
     }
 
-    /// The last intact mark of this store in `bytes`.
-    fn last_in(&self, bytes: &[u8]) -> Self {
-        let values = bytes.windows(keys::value_len(Self::LEN)).rev();
-        let mut marks = values.filter(|value| value[keys::CRC_LEN..].starts_with(&self.store_id));
-        marks.find_map(Self::decode).unwrap_or_default()
+    /// The latest intact mark of this store in `bytes`.
+    fn latest_in(&self, bytes: &[u8]) -> Self {
+        let values = bytes.windows(keys::value_len(Self::LEN));
+        let marks = values.filter(|value| value[keys::CRC_LEN..].starts_with(&self.store_id));
+        marks.filter_map(Self::decode).max_by_key(|mark| mark.number).unwrap_or_default()
     }
 }
 
@@ -86,11 +96,18 @@ pub(super) struct Journal {
     /// The batches since the last sync, as a journal has them. `None` if they are too long for one.
     unsynced: Option<Vec<u8>>,
     synced_file: File,
+    ring: File,
+    /// The part of the ring that may be overwritten.
+    ring_room: Range<u64>,
 }
 
 impl Journal {
-    /// Goes on after the write with the mark `last`, in files with numbers above `file_max`.
-    pub(super) fn open(directory: &Path, last: Option<Mark>, file_max: u32) -> io::Result<Self> {
+    /// Goes on after the write with the mark `last`, in files with numbers above `file_max`, and a ring of `ring_len` bytes.
+    pub(super) fn open(files: &Files, last: Option<Mark>, file_max: u32, ring_len: u64) -> io::Result<Self> {
+        let directory = &files.directory;
+        let open = |name| File::options().write(true).create(true).truncate(false).open(directory.join(name));
+        let (synced_file, ring) = (open(SYNCED)?, open(RING)?);
+        files.sync_directory()?;
         let random = |_| RandomState::new().hash_one(directory) as u8;
         let last = last.unwrap_or_else(|| Mark { store_id: std::array::from_fn(random), ..Mark::default() });
         let file = (file_max.max(last.file) + 1).next_multiple_of(2);
@@ -101,7 +118,9 @@ impl Journal {
             created_end: file,
             next_odd: file + 1,
             unsynced: None,
-            synced_file: File::options().write(true).create(true).truncate(false).open(directory.join(SYNCED))?,
+            synced_file,
+            ring,
+            ring_room: 0..ring_len,
         })
     }
 
@@ -134,12 +153,14 @@ impl Journal {
         Ok(Appender::new(self.file.insert(file).clone(), number, offset))
     }
 
-    /// Marks `batch` as the next write, and syncs its `records`. Returns whether that has made it durable.
+    /// Marks `batch` as the next write, and syncs its `records`. Returns whether that has made it durable, which it only
+    /// tries with `sync`. If not, the caller must then sync the write-ahead log.
     pub(super) fn prepare(
         &mut self,
         db: &DB,
         batch: &mut WriteBatch,
         records: Option<Appender<Arc<File>>>,
+        sync: bool,
     ) -> io::Result<bool> {
         let mark = self.next.encode();
         batch.put_cf(replicas(db), keys::MARK, &mark);
@@ -150,10 +171,8 @@ impl Journal {
             unsynced.put_slice(batch.data());
         }
         self.next.number += 1;
-        let Some(mut records) = records else { return Ok(false) };
-        if let Some(unsynced) = &self.unsynced {
-            records.append(&self.next.store_id, &[&(self.next.synced + 1).to_le_bytes(), unsynced], &[], &[])?;
-        }
+        let Some(mut records) = records else { return Ok(sync && self.sync_ring()?) };
+        self.append_to(&mut records)?;
         self.next.offset = records.len;
         let file = records.finish()?;
         file.sync_data()?;
@@ -165,6 +184,30 @@ impl Journal {
             )));
         }
         Ok(self.unsynced.is_some())
+    }
+
+    /// Appends the journal, if there is one.
+    fn append_to(&self, out: &mut Appender<impl io::Write>) -> io::Result<()> {
+        let Some(unsynced) = &self.unsynced else { return Ok(()) };
+        out.append(&self.next.store_id, &[&(self.next.synced + 1).to_le_bytes(), unsynced], &[], &[]).map(drop)
+    }
+
+    /// Makes the journal durable in the ring. Returns false if it does not fit.
+    fn sync_ring(&mut self) -> io::Result<bool> {
+        let mut record = Vec::new();
+        if self.unsynced.as_ref().is_some_and(|unsynced| unsynced.len() <= RING_JOURNAL_LEN_MAX) {
+            let mut out = Appender::new(record, 0, 0);
+            self.append_to(&mut out)?;
+            record = out.finish()?;
+        }
+        let end = self.ring_room.start + record.len() as u64;
+        let fits = !record.is_empty() && end <= self.ring_room.end;
+        if fits {
+            self.ring.write_all_at(&record, self.ring_room.start)?;
+            self.ring.sync_data()?;
+        }
+        self.ring_room.start = if fits { end } else { 0 };
+        Ok(fits)
     }
 
     /// Records that all writes so far are durable.
@@ -182,15 +225,15 @@ impl Journal {
 /// What a start finds.
 #[derive(Default)]
 pub(super) struct Recovery {
-    /// The batches that only journals have, in order, each with the number of its file. After `damage`, there may be gaps.
-    batches: Vec<(u32, Vec<u8>)>,
+    /// The batches that only journals have, in order, each with its file. After `damage`, there may be gaps.
+    batches: Vec<(Arc<Path>, Vec<u8>)>,
     /// Why the store lacks writes that it had synced, even with those.
     pub(super) damage: Option<String>,
 }
 
 /// A journal that a start has read.
 struct Found {
-    file: u32,
+    file: Arc<Path>,
     first_number: u64,
     batches: Vec<Vec<u8>>,
     /// Whether a record of its write is corrupt.
@@ -213,16 +256,21 @@ impl Recovery {
         };
         for file in fs::read_dir(directory).map_err(|error| unusable(directory, &error))?.flatten() {
             if file.path().extension().is_some_and(|ending| ending == "log") {
-                synced = synced.max(mark.last_in(&read_for_check(&file.path())?).synced);
+                synced = synced.max(mark.latest_in(&read_for_check(&file.path())?).synced);
             }
         }
         let mut found = Vec::new();
         for (&file, _) in lens.range(mark.file..).filter(|(file, _)| *file % 2 == 0) {
             let bytes = read_for_check(&files.path(file))?;
             let start = if file == mark.file { bytes.len().min(mark.offset as usize) } else { 0 };
-            synced = synced.max(mark.last_in(&bytes[start..]).synced);
-            found.extend(journals(&mark, file, &bytes, start));
+            synced = synced.max(mark.latest_in(&bytes[start..]).synced);
+            found.extend(journals(&mark, &files.path(file).into(), &bytes, start));
         }
+        let ring = read_for_check(&directory.join(RING))?;
+        synced = synced.max(mark.latest_in(&ring).synced);
+        let in_ring = journals(&mark, &directory.join(RING).into(), &ring, 0).into_iter();
+        found.extend(in_ring.map(|journal| Found { is_torn: false, ..journal }));
+        found.sort_by_key(|journal| journal.first_number);
         let (mut recovered, mut batches, mut lost) = (mark.number, Vec::new(), Vec::new());
         for journal in found {
             let last = journal.first_number + journal.batches.len() as u64 - 1;
@@ -230,7 +278,7 @@ impl Recovery {
                 lost.extend((journal.first_number > recovered + 1).then_some(recovered + 1));
                 let new =
                     journal.batches.into_iter().skip((recovered + 1).saturating_sub(journal.first_number) as usize);
-                batches.extend(new.map(|batch| (journal.file, batch)));
+                batches.extend(new.map(|batch| (journal.file.clone(), batch)));
                 recovered = last;
             } else if last > recovered {
                 tracing::warn!(
@@ -249,10 +297,10 @@ impl Recovery {
     }
 
     /// Gives RocksDB the batches that it lacks.
-    pub(super) fn replay(self, db: &DB, files: &Files) -> io::Result<()> {
+    pub(super) fn replay(self, db: &DB) -> io::Result<()> {
         for of_file in self.batches.chunk_by(|one, other| one.0 == other.0) {
             // A process can be killed between its write and its sync.
-            File::open(files.path(of_file[0].0))?.sync_data()?;
+            File::open(&of_file[0].0)?.sync_data()?;
             of_file
                 .iter()
                 .try_for_each(|(_, batch)| db.write(WriteBatch::from_data(batch)))
@@ -276,7 +324,7 @@ pub(super) fn last_mark(db: &DB) -> Result<Result<Option<Mark>, &'static str>, E
 }
 
 /// The journals in a file's `bytes` from `start` on that are intact or can be corrected. `any` is a mark of the store.
-fn journals(any: &Mark, file: u32, bytes: &[u8], mut start: usize) -> Vec<Found> {
+fn journals(any: &Mark, file: &Arc<Path>, bytes: &[u8], mut start: usize) -> Vec<Found> {
     let (mut found, mut has_skipped) = (Vec::new(), false);
     let record_at = |at: usize| {
         let (&header, rest) = bytes.get(at..)?.split_first_chunk()?;
@@ -291,14 +339,14 @@ fn journals(any: &Mark, file: u32, bytes: &[u8], mut start: usize) -> Vec<Found>
             continue;
         };
         let mut payload = if key == any.store_id { files::payload(&value) } else { &[] };
-        let mut own = std::iter::successors(Some(any.last_in(payload).offset as usize), |at| Some(record_at(*at)?.0));
+        let mut own = std::iter::successors(Some(any.latest_in(payload).offset as usize), |at| Some(record_at(*at)?.0));
         if let Ok(first_number) = payload.try_get_u64_le() {
             let is_torn = std::mem::take(&mut has_skipped) && own.find(|at| *at >= start) != Some(start);
             let batches = std::iter::from_fn(|| {
                 let len = payload.try_get_u32_le().ok()?;
                 payload.split_off(..len as usize).map(<[u8]>::to_vec)
             });
-            found.push(Found { file, first_number, batches: batches.collect(), is_torn });
+            found.push(Found { file: file.clone(), first_number, batches: batches.collect(), is_torn });
         }
         start = end;
     }

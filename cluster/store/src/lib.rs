@@ -52,9 +52,9 @@ mod upkeep;
 mod view;
 
 /// The version of the on-disk format. It is raised when older builds could no longer read what this build writes.
-pub const FORMAT_VERSION: u32 = 21;
+pub const FORMAT_VERSION: u32 = 22;
 /// The oldest format that this build reads. Unreleased builds wrote the earlier ones, which have other encodings.
-const FORMAT_VERSION_MIN: u32 = 21;
+const FORMAT_VERSION_MIN: u32 = 22;
 
 const MIB: usize = 1 << 20;
 /// The highest number of memtables of a family. Beyond it, writes wait for the only flush thread.
@@ -76,6 +76,8 @@ const TABLE_BYTES: u64 = COMPACTION_BYTES / 8;
 /// The size of one write of a flush. A sync of the write-ahead log is several disk requests in a row, and each may wait
 /// for such a write. Smaller writes would waste the IOPS of cloud volumes.
 const WRITE_BYTES_MAX: u64 = 256 << 10;
+/// The journal's ring is this many times shorter than a blob file. At its end, one sync has that much more to write.
+const RING_PART: u64 = 8;
 const OPEN_FILES_MAX: i32 = 512;
 
 /// In bytes.
@@ -184,7 +186,7 @@ impl RocksStore {
     fn recover(&self, identity: &Identity) -> Result<(), Error> {
         let Disk { db, files, .. } = &*self.disk;
         let failed = |error| write_error(self.path(), error);
-        self.check(identity)?.replay(db, files).map_err(failed)?;
+        self.check(identity)?.replay(db).map_err(failed)?;
         let (lens, mark) = (files.list().map_err(failed)?, journal::last_mark(db)?.unwrap_or_default());
         self.read_list(self.entries(), keys::holders(), |key, _| {
             keys::split_holder(key).map(|(holder, body)| _ = lock(&self.holders).insert(holder, body))
@@ -196,7 +198,8 @@ impl RocksStore {
         let file_max = self.disk.places().files.keys().next_back().copied().unwrap_or(0);
         // Damage is reported to whoever needs the damaged record.
         *lock(&self.known) = KnownGroups::up_to(self.group_max().unwrap_or(GroupId::MAX));
-        *lock(&self.disk.journal) = Some(Journal::open(self.path(), mark, file_max).map_err(failed)?);
+        *lock(&self.disk.journal) =
+            Some(Journal::open(files, mark, file_max, self.disk.file_len / RING_PART).map_err(failed)?);
         // The new mark also leaves a torn end of the journal behind.
         self.disk.commit(true, |commit| {
             let record = keys::encode_record(&keys::IDENTITY, &[&encode_identity(identity)]);
@@ -538,8 +541,9 @@ fn check_directory(path: &Path) -> Result<bool, Error> {
     for file in std::fs::read_dir(path).map_err(unusable)? {
         names.push(file.map_err(unusable)?.file_name().to_string_lossy().into_owned());
     }
-    let has_data =
-        |name: &&String| [".sst", ".log", files::SUFFIX, journal::SYNCED].iter().any(|end| name.ends_with(end));
+    let has_data = |name: &&String| {
+        [".sst", ".log", files::SUFFIX, journal::SYNCED, journal::RING].iter().any(|end| name.ends_with(end))
+    };
     match (names.iter().find(has_data), names.iter().any(|name| name == "CURRENT")) {
         (Some(_), true) => return Ok(true),
         (Some(name), false) => {

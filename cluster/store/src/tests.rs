@@ -294,15 +294,39 @@ fn zeros_are_a_torn_tail_unless_a_later_write_says_that_they_were_synced() {
     let last_index = |change: fn(&mut Vec<u8>)| {
         let directory = after_power_cut(3_000);
         damage(&directory, ".log", change);
+        damage(&directory, journal::RING, change);
         directory.open()?.last_index(1, 1)
     };
-    assert_eq!(last_index(|bytes| bytes.iter_mut().rev().take(100).for_each(|byte| *byte = 0)), Ok(Some(19)));
+    assert_eq!(last_index(|bytes| bytes.iter_mut().rev().take(300).for_each(|byte| *byte = 0)), Ok(Some(19)));
     assert_eq!(
         last_index(|bytes| bytes.iter_mut().rev().skip(1_000).take(100).for_each(|byte| *byte = 0)),
         Ok(Some(19))
     );
     let error = last_index(|bytes| bytes.iter_mut().rev().skip(5_000).take(100).for_each(|byte| *byte = 0));
     assert!(error.as_ref().is_err_and(Error::is_damage), "{error:?}");
+}
+
+#[test]
+fn the_ring_has_what_the_write_ahead_log_has_not_synced_and_does_not_grow() -> Result<(), Error> {
+    let (directory, sizes) = (Directory::new(), Sizes { file: 400_000, ..Sizes::MAX });
+    let store = directory.open_with(sizes)?;
+    let len = |name: &str| std::fs::metadata(directory.0.join(name)).expect("it exists").len() as usize;
+    let (log, mut synced_len, mut laps) = (logs(&directory).pop().expect("a store has a log"), 0, 0);
+    for index in 1..=150 {
+        let ring = std::fs::read(directory.0.join(journal::RING)).expect("it exists");
+        let entry_len = if index % 7 == 0 { 5_000 } else { 1_000 };
+        store.write(&[append_one(1, entry(index, 1, entry_len))], true)?;
+        if entry_len == 1_000 && std::fs::read(directory.0.join(journal::RING)).is_ok_and(|now| now == ring) {
+            (synced_len, laps) = (len(&log), laps + 1);
+        }
+        if laps > 0 && index % 5 == 0 {
+            let copy = killed(&directory);
+            copy.file(&log, &std::fs::read(directory.0.join(&log)).expect("it exists")[..synced_len]);
+            assert_eq!(LogStore::entries(&copy.open_with(sizes)?, 1, 1, 0..151, usize::MAX)?.len() as u64, index);
+        }
+    }
+    assert!(laps > 1 && len(journal::RING) <= 50_000, "{laps} laps");
+    Ok(())
 }
 
 fn flip_back(bytes: &mut [u8], from_end: usize) {

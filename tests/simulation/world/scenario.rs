@@ -47,6 +47,8 @@ pub(crate) enum Scenario {
     Isolation,
     /// A node fails and returns among idle queues. They must not make that more work.
     Dormancy,
+    /// A light load, and no fault. A message must cost one entry.
+    Counts,
 }
 
 impl Scenario {
@@ -61,6 +63,8 @@ impl Scenario {
                 Some(if drawn % 2 == 0 { Self::Growth } else { Self::Isolation })
             }
             (None, drawn) if drawn == 22 || crate::number("SIMULATION_DORMANCY").is_some() => Some(Self::Dormancy),
+            (None, drawn) if drawn == 23 || crate::number("SIMULATION_COUNTS").is_some() => Some(Self::Counts),
+            (Some(Mutation::ForgetsDeferred | Mutation::NeverDefersAcks), _) => Some(Self::Counts),
             (Some(Mutation::NeverCompares), _) => Some(Self::Dormancy),
             (Some(Mutation::HidesZones | Mutation::NeverReconciles | Mutation::ForgetsWish), _) | (None, 20) => {
                 Some(Self::Growth)
@@ -106,6 +110,7 @@ impl Scenario {
         match self {
             Self::Growth => return super::redundancy::grow(options, seed, mutation, verbose),
             Self::Dormancy => return super::dormancy::run(options, &drawn, seed, mutation, verbose),
+            Self::Counts => return super::counts::run(options, &drawn, seed, mutation, verbose),
             Self::Isolation => return super::redundancy::isolate(options, &drawn, seed, mutation, verbose),
             _ => {}
         }

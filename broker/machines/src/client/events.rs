@@ -167,7 +167,7 @@ impl QueueClient {
                 return Accepted::Drop;
             }
             consumer_state.next += 1;
-            self.delivered_ms = now_ms;
+            (self.delivered_ms, self.has_new_delivery) = (now_ms, true);
             if delivery.is_early {
                 self.add_receipt(delivery, false, now_ms);
                 self.end_drain_early(delivery);
@@ -177,7 +177,7 @@ impl QueueClient {
         match self.ended_consumers.iter_mut().find(|(consumer, _)| *consumer == delivery.consumer) {
             Some((_, next)) if delivery.delivery_id >= *next => {
                 *next = delivery.delivery_id + 1;
-                self.delivered_ms = now_ms;
+                (self.delivered_ms, self.has_new_delivery) = (now_ms, true);
                 Accepted::Return
             }
             _ => Accepted::Drop,

@@ -2,7 +2,7 @@
 
 use warren_client::Tuning;
 use warren_codec::uri::Uri;
-use warren_proto::tls::{Password, Settings};
+use warren_proto::tls::Settings;
 
 /// The largest frames that are accepted, whatever the peer and the URI allow.
 pub(crate) const FRAME_MAX: u32 = 8 << 20;
@@ -31,7 +31,7 @@ impl Options {
         let named = uri.query.iter().filter(|(key, name)| key == "auth_mechanism" && !name.ends_with("crdemo"));
         let named: Vec<_> = named.map(|(_, name)| mechanism(name)).collect::<Result<_, _>>()?;
         if uri.is_tls {
-            tls_settings(uri, Settings::default())?;
+            Settings::default().with_query(&uri.query)?;
         }
         let heartbeat_s = number("heartbeat", 10)?.try_into().unwrap_or(u16::MAX);
         let timeout_ms = number("connection_timeout", 60_000)?;
@@ -40,24 +40,4 @@ impl Options {
         let tuning = Tuning { channel_max, frame_max: frame_max.unwrap_or(FRAME_MAX), heartbeat_s };
         Ok(Self { tuning, timeout_ms, mechanisms: if named.is_empty() { vec!["PLAIN", "AMQPLAIN"] } else { named } })
     }
-}
-
-/// The node's `settings` for bridges, overridden by the query. Fails if a known key has an invalid value.
-pub(crate) fn tls_settings(uri: &Uri, mut settings: Settings) -> Result<Settings, String> {
-    // The first value of a key counts.
-    for (key, value) in uri.query.iter().rev() {
-        match (key.as_str(), value.as_str()) {
-            ("cacertfile", path) => settings.ca_file = Some(path.into()),
-            ("certfile", path) => settings.cert_file = Some(path.into()),
-            ("keyfile", path) => settings.key_file = Some(path.into()),
-            ("password", text) => settings.key_password = Password(text.into()),
-            ("server_name_indication", name) => settings.server_name = Some(name.into()),
-            ("depth", text) => settings.depth = text.parse().map_err(|_| "depth is not a number in its range")?,
-            ("verify", "verify_peer") => settings.verify_peer = true,
-            ("verify", "verify_none") => settings.verify_peer = false,
-            ("verify", _) => return Err("verify is not verify_peer or verify_none".to_owned()),
-            _ => {}
-        }
-    }
-    Ok(settings)
 }

@@ -3,8 +3,10 @@
 use std::{io, time::Duration};
 
 use tokio::{net::TcpStream, sync::oneshot, time::timeout};
-use warren_client::{Connection, Socket, Tuning, methods::client_properties};
+use warren_client::{Connection, Socket, Stream, Tuning, methods::client_properties};
+use warren_cluster::tls::Credentials;
 use warren_codec::amqp091::{Method, ShortStr};
+use warren_proto::tls::Settings;
 
 use super::{Error, Options, uri::Uri};
 
@@ -36,10 +38,19 @@ pub(super) async fn connect(uri: &Uri, call_timeout: Duration) -> Result<Connect
     let stream = stream.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
     let stream = stream.map_err(|source| Error::Connect { address: uri.address(), source })?;
     stream.set_nodelay(true)?;
-    let mut socket = Socket::new(Box::new(stream), uri.address());
+    let stream: Box<dyn Stream> = if uri.is_tls { secure(uri, stream).await? } else { Box::new(stream) };
+    let mut socket = Socket::new(stream, uri.address());
     socket.set_input_bytes(2 * FRAME_MAX as usize);
     socket.reuses_output = true;
     Ok(Connection::new(socket, FRAME_MAX, call_timeout))
+}
+
+async fn secure(uri: &Uri, stream: TcpStream) -> Result<Box<dyn Stream>, Error> {
+    let settings = Settings::verifying().with_query(&uri.query).map_err(Error::Usage)?;
+    let credentials = Credentials::read_for_client(settings).map_err(|error| Error::Usage(error.to_string()))?;
+    let stream = timeout(CONNECT_TIMEOUT, credentials.connect(&uri.host, stream)).await;
+    let stream = stream.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
+    Ok(Box::new(stream.map_err(|source| Error::Connect { address: uri.address(), source })?))
 }
 
 /// Connects, logs in with PLAIN and opens the channel. With a `heartbeat_s` of 0, messages are the only traffic.

@@ -16,7 +16,7 @@ pub const STAMP_LEN: usize = 16;
 #[derive(Debug, Clone, Parser)]
 #[command(name = "warren-perf", version)]
 pub struct Options {
-    /// A broker, as amqp://… or mqtt://…; given several times, connections are spread over them in turn
+    /// A broker, as amqp://…, amqps://…?cacertfile=FILE or mqtt://…; given several times, connections are spread over them in turn
     #[arg(long, value_name = "URI", default_value = "amqp://guest:guest@127.0.0.1:5672", value_parser = parse_uri)]
     pub uri: Vec<Uri>,
     /// What publishers and consumers speak; queues are always declared and deleted over AMQP 0-9-1. With an mqtt:// URI

@@ -40,7 +40,6 @@ fn uris() {
     check("AMqp://@%68:1/a@b?x=%&y#z", ["guest", "guest", "h:1", "a@b"]);
     check("amqp://h:1/a@b#c", ["guest", "guest", "h:1", "a@b"]);
     for bad in [
-        "amqps://h",
         "h",
         "amqp://",
         "amqp://h:x",

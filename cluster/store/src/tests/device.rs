@@ -13,9 +13,11 @@ use std::sync::{Arc, Mutex};
 use rustix::io::Errno;
 
 use super::Directory;
+use crate::journal::RING;
 use crate::lock;
 
 const PAGE: usize = 4 << 10;
+const SECTOR: usize = 512;
 
 static DEVICES: Mutex<BTreeMap<PathBuf, Arc<Mutex<Device>>>> = Mutex::new(BTreeMap::new());
 
@@ -45,6 +47,7 @@ pub(super) enum Bug {
     Copies,
     Directory,
     Log,
+    Ring,
     LogBeforeDeletion,
 }
 
@@ -67,6 +70,8 @@ pub(super) struct Device {
     /// The durable length of each file, and the names that the directory durably has.
     synced: BTreeMap<String, usize>,
     named: BTreeSet<String>,
+    /// The durable content of the one file that is overwritten.
+    ring: Vec<u8>,
     pub(super) image: Option<Directory>,
 }
 
@@ -99,7 +104,10 @@ impl Device {
         let directory = directory.0.canonicalize().expect("the directory exists");
         let synced = earlier.map_or_else(|| lens(&directory), |earlier| earlier.synced.clone());
         let named = earlier.map_or_else(|| synced.keys().cloned().collect(), |earlier| earlier.named.clone());
-        let device = Self { directory: directory.clone(), random, fault, bug, calls_left, synced, named, image: None };
+        let ring =
+            earlier.map_or_else(|| fs::read(directory.join(RING)).unwrap_or_default(), |earlier| earlier.ring.clone());
+        let device =
+            Self { directory: directory.clone(), random, fault, bug, calls_left, synced, named, ring, image: None };
         Attached(lock(&DEVICES).entry(directory).insert_entry(Arc::new(Mutex::new(device))).get().clone())
     }
 
@@ -136,6 +144,14 @@ impl Device {
                     bytes.iter_mut().take(page + PAGE).skip(page.max(synced)).for_each(|byte| *byte = 0);
                 }
             }
+            if self.fault == Fault::PowerCut && name == RING {
+                if !self.named.contains(&name) && self.random.below(2) == 0 {
+                    continue;
+                }
+                self.ring.resize(bytes.len(), 0);
+                let sectors = bytes.chunks_mut(SECTOR).zip(self.ring.chunks(SECTOR));
+                sectors.filter(|_| self.random.below(3) == 0).for_each(|(new, old)| new.copy_from_slice(old));
+            }
             image.file(&name, &bytes);
         }
         self.image = Some(image);
@@ -150,11 +166,13 @@ impl Device {
             Bug::Copies => parity == Some(1),
             Bug::Directory => name.is_empty(),
             Bug::Log => name.ends_with(".log") && std::thread::current().name() == Some("log-writer"),
+            Bug::Ring => name == RING,
             Bug::LogBeforeDeletion => name.ends_with(".log") && IS_UPKEEP.get(),
         });
         match name {
             _ if is_ignored || self.image.is_some() => {}
             "" => self.named = lens(&self.directory).into_keys().collect(),
+            RING => self.ring = fs::read(self.directory.join(RING)).expect("it is open"),
             _ => _ = self.synced.insert(name.to_owned(), rustix::fs::fstat(file)?.st_size as usize),
         }
         self.count();
@@ -214,6 +232,12 @@ unsafe extern "C" fn write(file: BorrowedFd<'_>, bytes: *const u8, len: usize) -
 unsafe extern "C" fn pwrite(file: BorrowedFd<'_>, bytes: *const u8, len: usize, at: u64) -> isize {
     // SAFETY: as above.
     write_with(file, unsafe { std::slice::from_raw_parts(bytes, len) }, |bytes| rustix::io::pwrite(file, bytes, at))
+}
+
+#[unsafe(no_mangle)]
+unsafe extern "C" fn pwrite64(file: BorrowedFd<'_>, bytes: *const u8, len: usize, at: u64) -> isize {
+    // SAFETY: it is the same function.
+    unsafe { pwrite(file, bytes, len, at) }
 }
 
 #[unsafe(no_mangle)]

@@ -193,7 +193,7 @@ fn no_fault_below_the_store_loses_a_synced_write_or_tears_one() {
 
 #[test]
 fn every_missing_sync_is_caught() {
-    for bug in [Bug::Records, Bug::Copies, Bug::Directory, Bug::Log, Bug::LogBeforeDeletion] {
+    for bug in [Bug::Records, Bug::Copies, Bug::Directory, Bug::Log, Bug::Ring, Bug::LogBeforeDeletion] {
         let caught = (1..=CAUGHT_WITHIN).find_map(|seed| run(seed, Some(bug)).err());
         eprintln!("{bug:?}: {}", caught.unwrap_or_else(|| panic!("{bug:?} is not caught")));
     }

@@ -111,13 +111,12 @@ impl std::fmt::Debug for Uri {
     }
 }
 
-/// Parses the URI of a broker that is reached without TLS.
+/// Parses a URI that names a host.
 impl FromStr for Uri {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
         match Self::parse(text, "/")? {
-            uri if uri.is_tls => Err("a URI begins with amqp://".to_owned()),
             uri if uri.host.is_empty() => Err("the host is missing".to_owned()),
             uri => Ok(uri),
         }

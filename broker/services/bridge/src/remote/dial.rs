@@ -11,7 +11,7 @@ use warren_codec::uri::Uri;
 use warren_machines::auth::Principal;
 use warren_proto::tls::Settings;
 
-use crate::options::{FRAME_MAX, Options, tls_settings};
+use crate::options::{FRAME_MAX, Options};
 use crate::port::{Error, Result};
 
 /// How long a tenant's peer has to greet: the name, TCP, TLS and AMQP take five round trips, of 300 ms around the world,
@@ -57,7 +57,7 @@ async fn secure(uri: &Uri, tls: &Settings, socket: TcpStream) -> Result<Box<dyn 
         return Ok(Box::new(socket));
     }
     // The files are read for each connection, so renewed ones count from the next.
-    let settings = tls_settings(uri, tls.clone()).map_err(Error::new)?;
+    let settings = tls.clone().with_query(&uri.query).map_err(Error::new)?;
     let credentials = tokio::task::spawn_blocking(|| Credentials::read_for_client(settings)).await??;
     Ok(Box::new(credentials.connect(&uri.host, socket).await?))
 }

@@ -12,6 +12,7 @@
 use bytes::Bytes;
 use warren_cluster::group::{ProposeError, Role};
 use warren_directory::metrics::METRICS;
+use warren_machines::client::PACED_BATCHES_MAX;
 use warren_proto::record::{Command, only_settles, system};
 
 use super::QueueReplica;
@@ -21,6 +22,11 @@ const ENTRIES_AT_ONCE: u64 = 2;
 /// The interval between proposals while [`ENTRIES_AT_ONCE`] or more entries are uncommitted. So the slower the disks
 /// are, the more entries are in flight, and each sync writes all that have arrived since the previous sync.
 const PROPOSE_INTERVAL_MS: u64 = 2;
+/// Settlements and gets whose deliveries leave early are collected for this long. The lease grows with it, and so does the
+/// number of messages that a leader's crash can mark as redelivered.
+const COLLECT_MS: u64 = 10;
+/// They are not collected beyond this many batches, so that a session has room for more while those are committed.
+const COLLECTED_BATCHES_MAX: usize = PACED_BATCHES_MAX / 3;
 /// An acknowledgement is deferred for this long, or until the Raft tick after that.
 const DEFERRED_MS: u64 = 75;
 /// Publishes wait while the uncommitted entries have this size.
@@ -51,8 +57,8 @@ impl Proposals {
         !self.entry.is_empty()
     }
 
-    fn is_due(&self, now_ms: u64) -> bool {
-        now_ms.abs_diff(self.proposed_ms) >= PROPOSE_INTERVAL_MS
+    fn is_due(&self, interval_ms: u64, now_ms: u64) -> bool {
+        now_ms.abs_diff(self.proposed_ms) >= interval_ms
     }
 }
 
@@ -70,9 +76,10 @@ impl QueueReplica {
         while self.has_unproposed() {
             let may_propose = self.may_propose(now_ms);
             self.fill_entry(may_propose, now_ms);
-            let is_urgent = may_propose && !self.can_wait();
+            let (can_wait, interval_ms) = (self.can_wait(), self.interval_ms());
             let proposals = &mut self.proposals;
-            if !proposals.has_entry() || !(is_urgent || proposals.is_sealed || proposals.is_due(now_ms)) {
+            let is_due = (may_propose && !can_wait) || proposals.is_sealed || proposals.is_due(interval_ms, now_ms);
+            if !proposals.has_entry() || !is_due {
                 break;
             }
             match self.shell.propose_at(&proposals.entry, proposals.time_ms) {
@@ -94,7 +101,8 @@ impl QueueReplica {
             Some(now_ms + self.pending.throttle_ms())
         } else {
             // Once the interval is over, the next commit or the return of a peer triggers the next proposal.
-            (!self.proposals.is_due(now_ms)).then_some(self.proposals.proposed_ms + PROPOSE_INTERVAL_MS)
+            let interval_ms = self.interval_ms();
+            (!self.proposals.is_due(interval_ms, now_ms)).then_some(self.proposals.proposed_ms + interval_ms)
         };
     }
 
@@ -128,14 +136,20 @@ impl QueueReplica {
 
     /// Whether an entry with all waiting commands may be proposed now.
     fn may_propose(&self, now_ms: u64) -> bool {
-        self.shell.core().in_flight() < ENTRIES_AT_ONCE || (self.proposals.is_due(now_ms) && self.has_room_in_log())
+        self.shell.core().in_flight() < ENTRIES_AT_ONCE
+            || (self.proposals.is_due(PROPOSE_INTERVAL_MS, now_ms) && self.has_room_in_log())
     }
 
     /// Whether no client waits for the commit of the next entry.
     fn can_wait(&self) -> bool {
         !(self.proposals.is_awaited || self.proposals.is_sealed)
+            && self.proposals.entry.len() < COLLECTED_BATCHES_MAX
             && self.pending.is_empty()
             && self.preview.as_ref().is_some_and(|preview| preview.has_lease_left(self.machine().expect()))
+    }
+
+    fn interval_ms(&self) -> u64 {
+        if self.can_wait() { COLLECT_MS } else { PROPOSE_INTERVAL_MS }
     }
 
     fn has_room_in_log(&self) -> bool {

@@ -397,7 +397,7 @@ impl World {
     }
 
     /// Drops a client's socket without connection.close.
-    fn disconnect(&mut self, at: usize) {
+    pub(crate) fn disconnect(&mut self, at: usize) {
         if let Some((node, process, key)) = self.seats[at].server {
             self.say(|| format!("the connection of client {at} dies"));
             self.after(100, Event::FromClient(node, process, key, None));

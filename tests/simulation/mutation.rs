@@ -199,9 +199,11 @@ pub(crate) enum Mutation {
     ForgetsDeferred,
     /// A leader proposes each acknowledgement at once.
     NeverDefersAcks,
+    /// A leader's request to follow its clients has no effect.
+    NeverFollows,
 }
 
-pub(crate) const ALL: [Mutation; 89] = [
+pub(crate) const ALL: [Mutation; 90] = [
     Mutation::NeverSyncs,
     Mutation::ForgetsVote,
     Mutation::ForgetsTail,
@@ -291,6 +293,7 @@ pub(crate) const ALL: [Mutation; 89] = [
     Mutation::NeverCompares,
     Mutation::ForgetsDeferred,
     Mutation::NeverDefersAcks,
+    Mutation::NeverFollows,
 ];
 
 impl Mutation {
@@ -381,7 +384,7 @@ impl Mutation {
         let json = command.as_ref().and_then(|command| command.splitn(2, |byte| *byte == b' ').nth(1));
         let mut change = json.and_then(|json| serde_json::from_slice(json).ok()).unwrap_or(metadata::Change::NoOp);
         match (self, &mut change) {
-            (Self::NeverReconciles, metadata::Change::PlaceQueue { expected: Some(_), .. }) => {
+            (Self::NeverReconciles | Self::NeverFollows, metadata::Change::PlaceQueue { expected: Some(_), .. }) => {
                 change = metadata::Change::NoOp
             }
             (Self::ForgetsWish, metadata::Change::PlaceQueue { expected: Some(_), wish, .. }) => {

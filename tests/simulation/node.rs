@@ -310,6 +310,7 @@ impl NodeProcess {
             options: group,
             kinds: Kinds(warren_mqtt::MACHINES.into()),
             dormancy: options.dormancy,
+            affinity: options.affinity,
             reads_head_messages: false,
             start: Box::new(queues::Starter(boxes.clone())),
             sweep: Arc::new(boxes.slot(Target::Sweep)),

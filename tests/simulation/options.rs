@@ -3,6 +3,7 @@
 use warren_cluster::NodeId;
 use warren_machines::base::Bounds;
 use warren_machines::metadata::reconciler::Rules;
+use warren_replicas::queue::Affinity;
 use warren_replicas::queue::environment::Dormancy;
 use warren_replicas::replicas::sweep::Pace;
 
@@ -133,6 +134,7 @@ pub(crate) struct Options {
     /// How long a queue keeps the log of messages that are gone.
     pub(crate) reclaim_after_ms: u64,
     pub(crate) dormancy: Dormancy,
+    pub(crate) affinity: Option<Affinity>,
     pub(crate) sweep_pace: Pace,
     pub(crate) cache_bytes: usize,
     /// State machines panic on entries that contain these bytes.
@@ -255,6 +257,8 @@ impl Options {
             cache_bytes: *random.pick(&[0, 500, 4_000, 1 << 20]),
             panics_on: None,
             reclaim_after_ms: *Random::new(seed, 19).pick(&[300, 2_000, 5_000]),
+            affinity: (mutation.is_none() && Random::new(seed, 77).below(3) == 0)
+                .then_some(Affinity { period_ms: 100, batches_min: 3 }),
             dormancy: Dormancy {
                 awake_max: *sleeping.pick(if mutation == Some(Mutation::HidesLoss) {
                     &[0]

@@ -589,6 +589,7 @@ impl World {
                 if self.mutation == Some(Mutation::NeverDefersAcks) =>
             {
                 let answer = tokio::sync::oneshot::channel().0;
+                let process = self.nodes[&id].process.as_ref().expect("it has got the letter");
                 process.directory.deliver(group, Inbound::Describe { in_detail: false, answer });
                 letter
             }

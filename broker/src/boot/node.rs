@@ -2,6 +2,8 @@
 
 use std::sync::Arc;
 use std::time::Duration;
+use warren_machines::metadata::arguments::LeaderLocator;
+use warren_replicas::queue::Affinity;
 
 use actix::prelude::*;
 use tokio::sync::watch;
@@ -218,6 +220,7 @@ impl Node {
             skipped_entries: config.cluster.skip_metadata_entries.clone(),
             queue_options: queue_options(config),
             dormancy: Dormancy { awake_max: config.limits.idle_replicas_max, ..Dormancy::default() },
+            affinity: affinity(config),
             sweep_arbiter,
             transient_pool: transient_pool(config),
             kinds: crate::protocols::kinds(),
@@ -376,6 +379,12 @@ fn bootstrap(config: &Config) -> Bootstrap {
             tags: if is_open { config.users.default_tags.clone() } else { Vec::new() },
         },
     }
+}
+
+/// Leaders follow their clients, unless the operator wants them spread evenly or not moved at all.
+fn affinity(config: &Config) -> Option<Affinity> {
+    let is_local = config.cluster.queue_leader_locator == LeaderLocator::ClientLocal;
+    (is_local && config.cluster.reconciler().is_enabled).then(Affinity::default)
 }
 
 /// The size limit for each peer link's send queue: a tenth of the memory watermark, but no more than the default and no

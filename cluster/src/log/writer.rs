@@ -21,7 +21,7 @@ pub use self::sharing::Backlog;
 use self::sizing::BatchSize;
 use super::{Error, LogStore, Write};
 use crate::GroupId;
-use crate::inline::{self, Thread};
+use crate::inline::{self, Job, Thread};
 use crate::metrics::METRICS;
 
 mod sharing;
@@ -29,6 +29,8 @@ mod sizing;
 
 /// A write that takes longer than this is logged.
 const SLOW: Duration = Duration::from_secs(1);
+/// More bytes than this are worth a sync of their own, and do not wait for the end of their sender's turn.
+const TURN_BYTES_MAX: usize = 32 << 10;
 /// How often the writer checks whether a congested store has recovered.
 const CONGESTION_POLL: Duration = Duration::from_millis(2);
 /// The longest time that the writer delays requests for a congested store. A store that has failed in the background
@@ -117,11 +119,9 @@ impl Writer {
         }
         queue.backlog.push(request);
         METRICS.waiting_bytes.set(queue.backlog.bytes() as i64);
-        // Waking the thread costs a system call, so only do it if the thread is asleep.
-        if queue.asleep {
-            queue.asleep = false;
-            drop(queue);
-            self.shared.wake.notify_one();
+        // A sync that begins at the end of this thread's turn has all the requests of that.
+        if !(queue.asleep && queue.backlog.bytes() <= TURN_BYTES_MAX && inline::defer(&self.shared)) {
+            self.shared.wake(queue);
         }
         Ok(())
     }
@@ -168,6 +168,20 @@ struct Queue {
 impl Shared {
     fn lock(&self) -> MutexGuard<'_, Queue> {
         self.queue.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Waking the thread costs a system call, so this only does it if the thread is asleep.
+    fn wake(&self, mut queue: MutexGuard<'_, Queue>) {
+        if std::mem::take(&mut queue.asleep) {
+            drop(queue);
+            self.wake.notify_one();
+        }
+    }
+}
+
+impl Job for Shared {
+    fn run(self: Arc<Self>, _: Thread) {
+        self.wake(self.lock());
     }
 }
 

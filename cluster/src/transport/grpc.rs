@@ -1,8 +1,8 @@
 //! The transport over gRPC: one thread that owns all peer links, the server that the peers call, and the clock.
 //!
 //! It has a single-threaded runtime of its own, so that no slow actor delays failure detection, and so that one thread
-//! passes envelopes and changes of peers to the inbox. Snapshots' sources and sinks run elsewhere, and short frames are
-//! written by their senders: see `executor.rs`.
+//! passes envelopes and changes of peers to the inbox. Snapshots' sources and sinks run elsewhere, and so do the
+//! outgoing streams: see `executor.rs`.
 
 use std::collections::{BTreeMap, HashMap};
 use std::error::Error as _;
@@ -47,6 +47,8 @@ const STREAMS_MAX: u32 = 64;
 const SNAPSHOT_PEERS_MIN: usize = 8;
 /// The size of the blocking thread pool, which runs snapshot sources, snapshot sinks and DNS lookups.
 const BLOCKING_THREADS_MAX: usize = 32;
+/// The threads for the outgoing streams: one for each follower of a group of three.
+const SENDER_THREADS: usize = 2;
 /// How long a shutdown waits for sinks that block.
 const SHUTDOWN: Duration = Duration::from_secs(2);
 /// The minimum interval between two log lines for the same refusal.
@@ -87,6 +89,8 @@ pub(super) struct Shared {
     forgotten: ArcSwap<BTreeMap<NodeId, u64>>,
     pub(super) clock: Clock,
     pub(super) runtime: tokio::runtime::Handle,
+    /// The runtime of the outgoing streams.
+    pub(super) senders: tokio::runtime::Handle,
     liveness: Mutex<Liveness>,
     recent_refusals: Mutex<HashMap<String, u64>>,
     pub(super) snapshots_out: Semaphore,
@@ -209,6 +213,12 @@ impl GrpcTransport {
             .thread_name("warren-snapshot")
             .build()
             .map_err(Error::Thread)?;
+        let senders = tokio::runtime::Builder::new_multi_thread()
+            .enable_all()
+            .worker_threads(SENDER_THREADS)
+            .thread_name("warren-send")
+            .build()
+            .map_err(Error::Thread)?;
         let clock = {
             let _context = runtime.enter();
             Clock::start()
@@ -225,6 +235,7 @@ impl GrpcTransport {
             handlers: OnceLock::new(),
             clock,
             runtime: runtime.handle().clone(),
+            senders: senders.handle().clone(),
             liveness: Mutex::new(liveness),
             recent_refusals: Mutex::default(),
             snapshots_out: Semaphore::new(options.snapshots_max),
@@ -247,6 +258,7 @@ impl GrpcTransport {
                 }
                 runtime.block_on(run(owned, listener, stop_rx));
                 runtime.shutdown_timeout(SHUTDOWN);
+                senders.shutdown_timeout(SHUTDOWN);
             })
             .map_err(Error::Thread)?;
         Ok(Bound { transport: Arc::new(Self { shared }), address, open: open_tx, stop: stop_tx, thread })

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use futures_util::Stream;
 use tokio::sync::{mpsc, oneshot};
+use tokio::time::timeout;
 use tonic::{Status, Streaming};
 use warren_proto::transport as wire;
 use wire::peer_link_request;
@@ -86,7 +87,10 @@ struct Opened {
 async fn open(shared: &Arc<Shared>, link: &Arc<PeerLink>) -> Result<Opened, HandshakeError> {
     let limit = Duration::from_millis(shared.options.handshake_ms);
     let opening = async {
-        let mut client = shared.connect(link.endpoint()?.executor(InlineExecutor(shared.runtime.clone()))).await?;
+        // A socket belongs to the runtime that opens it.
+        let (endpoint, owned) = (link.endpoint()?.executor(InlineExecutor(shared.senders.clone())), Arc::clone(shared));
+        let connected = shared.senders.spawn(async move { timeout(limit, owned.connect(endpoint)).await });
+        let mut client = connected.await.ok().and_then(Result::ok).ok_or_else(too_slow)??;
         let caller = Caller::node(&shared.identity, Purpose::PeerLink, &link.peer.name, link.peer.node);
         let (opening_tx, opening_rx) = mpsc::channel(2);
         let (token_tx, token_rx) = oneshot::channel();
@@ -103,13 +107,11 @@ async fn open(shared: &Arc<Shared>, link: &Arc<PeerLink>) -> Result<Opened, Hand
         let proven = handshake::call(caller, &opening_tx, &mut responses, admit).await?;
         Ok(Opened { proven, responses, token_tx })
     };
-    match tokio::time::timeout(limit, opening).await {
-        Ok(opened) => opened,
-        Err(_elapsed) => {
-            let text = "the handshake took too long".to_owned();
-            Err(HandshakeError::Failed(Failure { text, code: None, io: None }))
-        }
-    }
+    timeout(limit, opening).await.map_err(|_elapsed| too_slow())?
+}
+
+fn too_slow() -> HandshakeError {
+    HandshakeError::Failed(Failure { text: "the handshake took too long".to_owned(), code: None, io: None })
 }
 
 /// Opens the send queue for the stream, and waits until the stream breaks.

@@ -3,6 +3,7 @@
 use warren_cluster::transport::{Envelope, Port};
 use warren_cluster::{GroupId, NodeId};
 use warren_machines::metadata::GROUP;
+use warren_replicas::queue::Affinity;
 use warren_replicas::queue::replica::QueueReplica;
 
 use super::{Role, Summary, World};
@@ -54,6 +55,7 @@ pub(super) fn run(
         snapshot_log_bytes: 4 << 20,
         reclaim_after_ms: 60_000,
         dormancy: Default::default(),
+        affinity: Some(Affinity { period_ms: 1_000, batches_min: 10 }),
         ..options
     };
     let mut world = World::with_options(options, seed, mutation, verbose);
@@ -61,12 +63,12 @@ pub(super) fn run(
     // So it acknowledges all that it gets.
     world.seats.last_mut().expect("it was just added").client.draining = true;
     world.wait_until("the clients are served", |world| world.seats.iter().all(|seat| seat.client.is_served()))?;
-    // The leader moves to the node that the metadata prefer.
-    world.publish_slowly(2 * MESSAGES)?;
-    let group = world.catalog_of(1).all_queues().next().expect("it has taken messages").group;
-    let (before, first_index) = (world.counts, world.leader_of(group).1.core().status().last_index);
     world.publish_slowly(MESSAGES)?;
-    let entries = world.leader_of(group).1.core().status().last_index - first_index;
+    let group = world.catalog_of(1).all_queues().next().expect("it has taken messages").group;
+    world.gather_clients(group)?;
+    let (before, first_index) = (world.counts, world.leading(group).1.core().status().last_index);
+    world.publish_slowly(MESSAGES)?;
+    let entries = world.leading(group).1.core().status().last_index - first_index;
     let (envelopes, writes) = (world.counts.envelopes - before.envelopes, world.counts.writes - before.writes);
     let counts = [entries, envelopes / ENVELOPES_PER_ENTRY, writes / WRITES_PER_ENTRY];
     // The clients act at random times, so now and then an acknowledgement misses its publish.
@@ -86,7 +88,22 @@ impl World {
         })
     }
 
-    fn leader_of(&self, group: GroupId) -> (NodeId, &QueueReplica) {
+    /// The clients move to a node that does not lead. The leader must follow them.
+    fn gather_clients(&mut self, group: GroupId) -> Result<(), Violation> {
+        let id = self.leading(group).0 % 3 + 1;
+        self.pass(1_000)?;
+        for at in 0..self.seats.len() {
+            self.seats[at].only_node = Some(id);
+            self.disconnect(at);
+        }
+        self.publish_slowly(MESSAGES)?;
+        match self.leading(group).0 {
+            leader if leader == id => Ok(()),
+            leader => Err(Violation(format!("node {leader} leads, but all clients are on node {id}"))),
+        }
+    }
+
+    fn leading(&self, group: GroupId) -> (NodeId, &QueueReplica) {
         let replicas = self.nodes.iter().filter_map(|(id, node)| Some((*id, node.process.as_ref()?.replica(group)?)));
         replicas.into_iter().find(|(_, replica)| replica.core().role() == Role::Leader).expect("nothing has failed")
     }
@@ -100,7 +117,7 @@ impl World {
         self.seats.last_mut().expect("the consumer").client.is_paused = false;
         self.wait_until("all is acknowledged", |world| world.seats.iter().all(|seat| seat.client.is_at_rest()))?;
         self.pass(DEFERRED_MS)?;
-        let (id, leader) = self.leader_of(group);
+        let (id, leader) = self.leading(group);
         if leader.machine().stats().unacked > 0 {
             return Err(Violation(format!("node {id} has not committed an acknowledgement in {DEFERRED_MS} ms")));
         }

@@ -64,7 +64,9 @@ impl Scenario {
             }
             (None, drawn) if drawn == 22 || crate::number("SIMULATION_DORMANCY").is_some() => Some(Self::Dormancy),
             (None, drawn) if drawn == 23 || crate::number("SIMULATION_COUNTS").is_some() => Some(Self::Counts),
-            (Some(Mutation::ForgetsDeferred | Mutation::NeverDefersAcks), _) => Some(Self::Counts),
+            (Some(Mutation::ForgetsDeferred | Mutation::NeverDefersAcks | Mutation::NeverFollows), _) => {
+                Some(Self::Counts)
+            }
             (Some(Mutation::NeverCompares), _) => Some(Self::Dormancy),
             (Some(Mutation::HidesZones | Mutation::NeverReconciles | Mutation::ForgetsWish), _) | (None, 20) => {
                 Some(Self::Growth)
@@ -106,7 +108,7 @@ impl Scenario {
         (options.body_max, options.snapshot_log_bytes) = (2_000, drawn.snapshot_log_bytes.min(10_000));
         // An AMQP 1.0 consumer needs a limit other than 0.
         options.prefetch.push(10);
-        options.reconciler.is_enabled = false;
+        (options.reconciler.is_enabled, options.affinity) = (false, None);
         match self {
             Self::Growth => return super::redundancy::grow(options, seed, mutation, verbose),
             Self::Dormancy => return super::dormancy::run(options, &drawn, seed, mutation, verbose),

@@ -6,6 +6,7 @@ use warren_machines::metadata::Queue;
 use warren_machines::metadata::arguments::Arguments;
 
 pub mod actor;
+mod affinity;
 pub mod bodies;
 mod browse;
 mod credit;
@@ -31,6 +32,7 @@ pub mod transient;
 mod unreachable;
 mod utilisation;
 
+pub use affinity::Affinity;
 pub use dead_letters::Revived;
 pub use driver::Driver;
 pub use kinds::{Kinds, MachineKind};

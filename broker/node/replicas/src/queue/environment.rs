@@ -10,9 +10,9 @@ use warren_directory::mailbox::MailboxRef;
 use warren_directory::metadata::MetadataClient;
 use warren_machines::metadata::Queue;
 
-use super::Kinds;
 use super::handle::SweepEvent;
 use super::supervisor::SupervisedReplica;
+use super::{Affinity, Kinds};
 
 /// Starts the actors of queues: on this node's threads, or in a simulation.
 pub trait Start: Send + Sync {
@@ -52,6 +52,8 @@ pub struct Environment {
     pub options: Options,
     pub kinds: Kinds,
     pub dormancy: Dormancy,
+    /// `None` if leaders do not follow their clients.
+    pub affinity: Option<Affinity>,
     /// Whether statistics include the head message's timestamp. In a simulation, the reads for it would change which reads
     /// the disk's faults hit.
     pub reads_head_messages: bool,

@@ -29,6 +29,7 @@ pub(super) use self::lifecycle::{Leftovers, Waking};
 use self::propose::Proposals;
 pub use self::reclaim::IDLE_LOG_BYTES_MAX;
 use self::reclaim::Reclaim;
+use super::affinity::{Affinity, Streak};
 use super::credit::Credit;
 use super::dead_letters::{DeadLetterPublisher, MessageSource};
 use super::demand::DemandWatchers;
@@ -86,6 +87,8 @@ pub struct QueueReplica {
     is_leaving: bool,
     answers: reads::Answers,
     placement: PlacementPlan,
+    affinity: Option<Affinity>,
+    streak: Streak,
     /// When to check again whether the sessions still exist, ascending.
     session_checks_ms: Vec<u64>,
     unreachable_nodes: UnreachableNodes,
@@ -170,7 +173,10 @@ impl QueueReplica {
             }
             Inbound::Raft { bytes, .. } => self.shell.handle(Event::Message(bytes)),
             Inbound::Batch { from, bytes, .. } => self.on_batches(from, bytes, now_ms),
-            Inbound::Resync(request) => self.resync(request)?,
+            Inbound::Resync(request) => {
+                self.follow_clients(request.session(), now_ms);
+                self.resync(request)?;
+            }
             Inbound::IncarnationEnded { node, incarnation } => {
                 // Only the leader ends sessions. A replica that leads later finds the ended ones in `check_sessions`.
                 if self.role == Role::Leader {
@@ -618,9 +624,11 @@ impl QueueReplica {
 
     fn accept(&mut self, bytes: Bytes, now_ms: u64) {
         // Drop a late batch from an ended process: it would create a session that nobody ends.
-        if self.directory.has_ended(record::peek(&bytes).0) {
+        let session = record::peek(&bytes).0;
+        if self.directory.has_ended(session) {
             return;
         }
+        self.follow_clients(session, now_ms);
         if let Some((session, read)) = record::peek_read(&bytes) {
             return self.on_read(session, &read, now_ms);
         }

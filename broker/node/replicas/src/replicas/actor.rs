@@ -31,13 +31,13 @@ use super::metadata::{
 use super::owner::{Owner, OwnerEvent};
 use super::sweep::actor::{self as sweep_actor, SweepActor};
 use super::sweep::{Pace, Sweep};
-use crate::queue::Kinds;
 use crate::queue::actor::QueueActor;
 use crate::queue::environment::{self, Dormancy, Start};
 use crate::queue::handle::SweepEvent;
 use crate::queue::supervisor::SupervisedReplica;
 use crate::queue::transient::actor::TransientActor;
 use crate::queue::transient::{Pool, TransientQueue};
+use crate::queue::{Affinity, Kinds};
 use crate::replicas::orphans::Orphans;
 
 const MAILBOX: usize = 4_096;
@@ -86,6 +86,8 @@ pub struct Environment {
     /// Options of the queues' groups.
     pub queue_options: Options,
     pub dormancy: Dormancy,
+    /// `None` if leaders do not follow their clients.
+    pub affinity: Option<Affinity>,
     /// The thread of the sweep.
     pub sweep_arbiter: ArbiterHandle,
     /// Where transient queues keep their messages.
@@ -208,6 +210,7 @@ impl ReplicasActor {
                 options: env.queue_options,
                 kinds: env.kinds,
                 dormancy: env.dormancy,
+                affinity: env.affinity,
                 reads_head_messages: true,
                 start: Box::new(starter),
                 sweep: sweep.clone(),

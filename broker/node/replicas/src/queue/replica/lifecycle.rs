@@ -165,6 +165,8 @@ impl QueueReplica {
             ending: Default::default(),
             questions: Vec::new(),
             awaited_index: 0,
+            affinity: environment.affinity,
+            streak: Default::default(),
             queue,
         }
     }

@@ -3,7 +3,9 @@
 use warren_cluster::NodeId;
 use warren_cluster::group::{Error, Event, Reconfiguration, Role, TargetMembers};
 use warren_machines::metadata::Change;
+use warren_machines::metadata::arguments::LeaderLocator;
 use warren_proto::node::{ReplicaQuery, node_message::Kind};
+use warren_proto::record::SessionId;
 
 use super::super::placement::{TransferReason, Voter};
 use super::QueueReplica;
@@ -14,6 +16,32 @@ impl QueueReplica {
         let own = self.io.node;
         let drains = self.drains(own);
         self.placement.changed(&self.queue, own, drains, reason, now_ms);
+    }
+
+    /// Notes that `session` has sent something. If only its node keeps the queue busy, makes that the preferred leader.
+    pub(super) fn follow_clients(&mut self, session: SessionId, now_ms: u64) {
+        let (queue, node) = (&self.queue, session.node);
+        let Some(affinity) = self.affinity.filter(|_| session != SessionId::SYSTEM) else { return };
+        if !self.streak.count(node, affinity, now_ms) || self.role != Role::Leader {
+            return;
+        }
+        let is_placed = queue.wish().is_pinned || queue.settings.leader_locator == Some(LeaderLocator::Balanced);
+        let may_move =
+            !is_placed && queue.moves().is_none() && !self.metadata.view().catalog().is_reconciliation_paused();
+        let may_lead = queue.replicas().contains(&node) && !self.drains(node);
+        if may_move && may_lead && node != self.io.node && node != queue.preferred_leader() {
+            tracing::info!(queue = %queue.name, node, "the queue's leader follows its clients");
+            let (replicas, expected) = (queue.wanted().to_vec(), Some(Box::new(queue.placement.clone())));
+            let wish = queue.wish().clone();
+            // If it is lost, the next period asks again.
+            self.metadata.submit_later(Change::PlaceQueue {
+                group: queue.group,
+                replicas,
+                leader: node,
+                wish,
+                expected,
+            });
+        }
     }
 
     /// Whether the node should lead only if no other can: it is in maintenance mode, or its clock is far off.

@@ -19,6 +19,11 @@ const JOBS_MAX: usize = 12;
 pub trait Job: Send + Sync {
     /// Does the work, or leaves it to the job's own thread. Must not wait for a lock that is held for long.
     fn run(self: Arc<Self>, thread: Thread);
+
+    /// Whether the jobs that it defers follow it at once, because other threads rely on them.
+    fn is_continued(&self) -> bool {
+        false
+    }
 }
 
 /// The kind of thread that runs a job.
@@ -87,13 +92,18 @@ pub fn refusing(work: impl FnOnce()) {
 }
 
 fn run_jobs(thread: Thread) {
-    while let Some(job) = TURN.with_borrow_mut(|turn| turn.jobs.pop_front()) {
+    while let Some((job, waiting)) = TURN.with_borrow_mut(|turn| Some((turn.jobs.pop_front()?, turn.jobs.len()))) {
+        let is_continued = job.is_continued();
         job.run(thread);
+        if is_continued {
+            TURN.with_borrow_mut(|turn| turn.jobs.rotate_left(waiting));
+        }
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Mutex;
     use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
     use super::*;
@@ -124,6 +134,29 @@ mod tests {
         });
         assert_eq!(job.runs.load(Relaxed), 1);
         assert!(!defer(&job));
+    }
+
+    /// Notes its number, and defers a job with the next one if it is continued.
+    struct Step(Arc<Mutex<Vec<u8>>>, u8, bool);
+
+    impl Job for Step {
+        fn run(self: Arc<Self>, _: Thread) {
+            self.0.lock().expect("no test has panicked").push(self.1);
+            assert!(!self.2 || defer(&Arc::new(Self(self.0.clone(), self.1 + 1, false))));
+        }
+
+        fn is_continued(&self) -> bool {
+            self.2
+        }
+    }
+
+    #[test]
+    fn a_continued_job_is_followed_by_its_own_jobs() {
+        let order = Arc::<Mutex<Vec<u8>>>::default();
+        let steps =
+            [(1, true), (3, false), (4, true)].map(|(number, is_continued)| Step(order.clone(), number, is_continued));
+        turn(Thread::Io, || assert!(steps.into_iter().all(|step| defer(&Arc::new(step)))));
+        assert_eq!(*order.lock().expect("no test has panicked"), [1, 2, 3, 4, 5]);
     }
 
     #[test]

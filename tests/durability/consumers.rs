@@ -96,6 +96,26 @@ fn unacked_messages_of_a_consumer_on_the_killed_leaders_node_are_redelivered() {
     consumer_dies("consumer at the leader", "quorum", |leader| leader);
 }
 
+/// No message is ready, so the leader defers them.
+#[test]
+fn acknowledgements_are_stored_when_an_orderly_close_is_answered() {
+    let mut cluster = Cluster::start();
+    let mut client = publisher(&cluster, 0);
+    client.declare(QUEUE, "quorum", PATIENCE).expect("a whole cluster declares");
+    publish_these(&mut client, 0..3);
+    client.consume(QUEUE, 10, PATIENCE).expect("a whole cluster serves consumers");
+    let tag = deliveries(&mut client, 3)[1].tag;
+    client.ack(Tags { tag, multiple: true }).expect("the consumer's node lives");
+    client.close(PATIENCE).expect("the consumer's node lives");
+    cluster.kill_all(&[0, 1, 2]);
+    cluster.start_all();
+    let mut next = open(&cluster, 1);
+    next.consume(QUEUE, 10, PATIENCE).expect("a whole cluster serves consumers");
+    assert_eq!(numbers(&deliveries(&mut next, 1)), [2]);
+    drop(next);
+    cluster.finish();
+}
+
 #[test]
 fn a_quick_worker_gets_each_job_once_and_in_order_while_leaders_are_killed() {
     const JOBS: u64 = 1_000;

@@ -125,7 +125,7 @@ const RULES: &[Rule] = &[
         invariant: "A panic ends the queue",
         roots: ALL,
         names: "catch_unwind",
-        only_in: &["contain", "log/writer"],
+        only_in: &["contain", "log/writer", "transport/executor"],
     },
     // Two modules may read the cluster secret: the handshake for its HMAC key, and `grpc` to refuse an empty one.
     Rule {

@@ -65,6 +65,11 @@ impl Job for Task {
             self.owner.wake();
         }
     }
+
+    /// Only the stream's task wakes that of its connection. A slow job between them would hold up the whole link.
+    fn is_continued(&self) -> bool {
+        true
+    }
 }
 
 /// The task in the runtime. The future ends with it, although wakers refer to the future for longer.

@@ -203,6 +203,7 @@ fn last_index_after_cutting_the_tail(is_synced: bool) -> Result<Option<u64>, Err
         store.write(&[append(1, index..index + 1, 1, index - 1)], index < 20 || is_synced).expect("a write");
     }
     let copy = killed(&directory);
+    copy.file(journal::RING, b"");
     let path = copy.0.join(logs(&copy).pop().expect("a write-ahead log"));
     let bytes = std::fs::read(&path).expect("a readable file");
     std::fs::write(&path, &bytes[..bytes.len() - 10]).expect("a writable file");
@@ -211,7 +212,7 @@ fn last_index_after_cutting_the_tail(is_synced: bool) -> Result<Option<u64>, Err
 }
 
 #[test]
-fn a_missing_cut_or_garbled_write_ahead_log_is_damage() {
+fn a_missing_cut_or_garbled_write_ahead_log_is_damage_unless_the_ring_makes_up_for_it() {
     let directory = Directory::new();
     let store = directory.open().expect("a new store");
     for index in 1..=3 {
@@ -232,6 +233,15 @@ fn a_missing_cut_or_garbled_write_ahead_log_is_damage() {
             "length" => damage(&copy, name, |bytes| bytes[5] ^= 0x10),
             _ => damage(&copy, name, |bytes| bytes[6] ^= 4),
         }
+        let with_ring = killed(&copy);
+        match with_ring
+            .open()
+            .and_then(|store| Ok((LogStore::entries(&store, 1, 1, 1..4, usize::MAX)?, store.state(1)?)))
+        {
+            Ok(found) => assert_eq!(found, (entries(1..4, 1), Some(state(3))), "{name}: {how}"),
+            Err(error) => assert!(error.is_damage(), "{name}: {how}: {error}"),
+        }
+        copy.file(journal::RING, b"");
         assert!(refusal(&copy).is_damage(), "{name}: {how}");
         assert!(refusal(&copy).is_damage(), "the first attempt has hidden the damage");
         let left = copy.open_damaged();

@@ -172,6 +172,37 @@ fn the_number_of_unanswered_batches_is_limited() {
 }
 
 #[test]
+fn each_new_delivery_allows_one_more_batch_up_to_a_higher_limit() {
+    let mut client = client();
+    attach(&mut client, 9, 1);
+    client.seal(1);
+    sent(&mut client);
+    let events = Events { replies: vec![(1, reply(Reply::Attached(queue::Attached { offset: None })))], ..applied(1) };
+    receive(&mut client, &events, 2);
+    let work = |number| {
+        assert_eq!(client.accept(&events, &delivery(9, number), 3), Accepted::Deliver);
+        client.settle(Outcome::Ack, number, 9, 3);
+        client.seal(3);
+        sent(&mut client).len()
+    };
+    assert_eq!((1..=1_000).map(work).sum::<usize>(), PACED_BATCHES_MAX);
+}
+
+#[test]
+fn a_leader_may_defer_only_acknowledgements_that_the_session_does_not_wait_for() {
+    let mut client = QueueClient { speculates: true, ..client() };
+    let mut may_defer = |act: fn(&mut QueueClient)| {
+        act(&mut client);
+        client.seal(1);
+        Vec::from_iter(sent(&mut client).iter().map(|batch| warren_proto::record::only_acknowledges(batch)))
+    };
+    assert_eq!(may_defer(|client| _ = client.settle(Outcome::Release, 1, 9, 1)), [false]);
+    assert_eq!(may_defer(|client| _ = client.settle(Outcome::Ack, 2, 9, 1)), [true]);
+    assert_eq!(may_defer(|client| client.await_settlements(1)), [false]);
+    assert_eq!(may_defer(|client| client.await_settlements(1)), [false; 0]);
+}
+
+#[test]
 fn batches_are_sent_again_if_the_queue_makes_no_progress() {
     let mut client = client();
     publish(&mut client, 1, b"", 1);

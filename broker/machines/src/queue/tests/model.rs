@@ -574,6 +574,8 @@ impl Model {
 
     fn end_if_unused(&mut self) {
         if self.config.auto_delete && self.attached().count() == 0 {
+            // What the last consumer has given back can still become a dead letter.
+            self.enforce_limits();
             self.end();
         }
     }

@@ -21,6 +21,7 @@ use warren_directory::fairness::{FilterTurn, Turn};
 use warren_directory::fatal;
 use warren_directory::mailbox::{Mailbox, MailboxRef, Refused, force_send_to};
 
+use super::replica::QueueReplica;
 use super::supervisor::SupervisedReplica;
 use super::timer::QueueTimer;
 
@@ -30,6 +31,8 @@ const TICK: Duration = Duration::from_millis(100);
 const BYPASS_LEN_MAX: usize = 4;
 /// The longest message that is handled inline. For a longer one, working in parallel pays for the wake-up.
 const BYPASS_BYTES_MAX: usize = 4 << 10;
+/// Only workers handle a queue with more ready messages inline: one command can affect them all.
+const QUICK_BACKLOG_MAX: u64 = 1 << 16;
 
 /// Replicas are opened on threads of their own, so many at a time that a deep backlog does not keep the others waiting.
 static OPENING: Semaphore = Semaphore::const_new(4);
@@ -225,8 +228,9 @@ impl Shared {
 
     /// Handles the messages of the bypass for as long as this thread may. Returns whether the replica lacks a timer then.
     fn handle_inline(&self, state: &mut State, thread: Thread) -> bool {
+        let is_quick = |it: &QueueReplica| it.core().is_quick() && it.machine().backlog() <= QUICK_BACKLOG_MAX;
         for _ in 0..BYPASS_LEN_MAX {
-            let may = thread == Thread::Worker || state.replica.replica().is_some_and(|it| it.core().is_quick());
+            let may = thread == Thread::Worker || state.replica.replica().is_some_and(is_quick);
             let Some(message) = lock(&self.bypass).messages.pop_front_if(|_| may) else { break };
             state.replica.handle(message, now_ms()).unwrap_or_else(|error| fatal::stop_group(&error));
         }

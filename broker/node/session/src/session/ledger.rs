@@ -250,6 +250,7 @@ impl Session {
         for consumer in consumers {
             self.stop_consumer(consumer, true);
         }
+        self.queues.hurry_settlements(self.now_ms);
     }
 
     /// Forgets a closed channel. The session drops all channels itself when it ends.

@@ -175,7 +175,7 @@ impl Session {
         if self.ending == Ending::No {
             let until_ms = self.now_ms + LINGER_MS;
             self.ending = Ending::Draining { until_ms };
-            self.queues.await_settlements();
+            self.queues.await_settlements(self.now_ms);
             (self.consumers, self.memory.consumers) = Default::default();
             for ledger in std::mem::take(&mut self.ledgers).by_number.into_values() {
                 self.tally.end_channel(ledger.tally);

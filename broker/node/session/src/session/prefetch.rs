@@ -85,7 +85,7 @@ impl Session {
         self.add_work(steps);
         if limit > 0 {
             // A share only moves to another queue once its own has applied everything.
-            self.queues.await_settlements();
+            self.queues.await_settlements(self.now_ms);
         }
         self.rebalance(channel);
         if self.ledgers.requesting(channel).prefetch.is_lowering() { Operation::Prefetch.wait() } else { DONE }

@@ -239,12 +239,21 @@ impl Queues {
         self.known(group).is_some_and(|client| client.settle(outcome, message, consumer, now_ms))
     }
 
-    /// From now on no leader defers this session's acknowledgements, those that are sent included.
-    pub(super) fn await_settlements(&mut self) {
-        if !std::mem::replace(&mut self.awaits_settlements, true) {
-            let unapplied = self.entries.iter().filter(|(_, entry)| !entry.client.is_all_applied());
-            unapplied.map(|(group, _)| *group).collect::<Vec<_>>().into_iter().for_each(|group| _ = self.client(group));
+    /// Has the leaders commit the acknowledgements so far at once.
+    pub(super) fn hurry_settlements(&mut self, now_ms: u64) {
+        if self.awaits_settlements {
+            return;
         }
+        let unapplied = self.entries.iter().filter(|(_, entry)| !entry.client.is_all_applied());
+        for group in unapplied.map(|(group, _)| *group).collect::<Vec<_>>() {
+            self.client(group).await_settlements(now_ms);
+        }
+    }
+
+    /// The same for all later ones too.
+    pub(super) fn await_settlements(&mut self, now_ms: u64) {
+        self.hurry_settlements(now_ms);
+        self.awaits_settlements = true;
     }
 
     /// Removes a deleted queue. `out` gets the outcome of everything that waited for it.
@@ -366,7 +375,7 @@ impl Queues {
         self.has_unsent = false;
         // Deferred acknowledgements would keep their queues in the window.
         if self.entries.len() > FANOUT_WIDTH {
-            self.await_settlements();
+            self.await_settlements(now_ms);
         }
         self.flush_dirty(unwritten, now_ms, sender);
         while self.window.len < FANOUT_WIDTH

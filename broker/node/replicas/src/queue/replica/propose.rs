@@ -13,7 +13,7 @@ use bytes::Bytes;
 use warren_cluster::group::{ProposeError, Role};
 use warren_directory::metrics::METRICS;
 use warren_machines::client::PACED_BATCHES_MAX;
-use warren_proto::record::{Command, only_settles, system};
+use warren_proto::record::{Command, only_acknowledges, only_settles, system};
 
 use super::QueueReplica;
 
@@ -22,13 +22,15 @@ const ENTRIES_AT_ONCE: u64 = 2;
 /// The interval between proposals while [`ENTRIES_AT_ONCE`] or more entries are uncommitted. So the slower the disks
 /// are, the more entries are in flight, and each sync writes all that have arrived since the previous sync.
 const PROPOSE_INTERVAL_MS: u64 = 2;
-/// Settlements and gets whose deliveries leave early are collected for this long. The lease grows with it, and so does the
+/// Acknowledgements whose deliveries leave early are collected for this long. The lease grows with it, and so does the
 /// number of messages that a leader's crash can mark as redelivered.
 const COLLECT_MS: u64 = 10;
 /// They are not collected beyond this many batches, so that a session has room for more while those are committed.
 const COLLECTED_BATCHES_MAX: usize = PACED_BATCHES_MAX / 3;
 /// An acknowledgement is deferred for this long, or until the Raft tick after that.
 const DEFERRED_MS: u64 = 75;
+/// None is deferred this long before a deadline of the machine, which may be its consumer's timeout.
+const DEADLINE_MARGIN_MS: u64 = 500;
 /// Publishes wait while the uncommitted entries have this size.
 const UNCOMMITTED_BYTES_MAX: u64 = 8 << 20;
 
@@ -44,6 +46,8 @@ pub(super) struct Proposals {
     is_sealed: bool,
     /// Whether the entry has anything but settlements and requests for deliveries.
     is_awaited: bool,
+    /// Whether it has anything but acknowledgements.
+    has_requests: bool,
     /// When this leader last proposed an entry.
     proposed_ms: u64,
     /// Since when the waiting acknowledgements are deferred.
@@ -131,7 +135,12 @@ impl QueueReplica {
             && self.pending.has_only_acknowledgements()
             && self.demand.is_empty()
             && is_drained();
-        can_wait && now_ms.abs_diff(*self.proposals.deferred_ms.get_or_insert(now_ms)) < DEFERRED_MS
+        let deadline_ms = can_wait.then(|| self.machine().next_deadline()).flatten();
+        let is_far =
+            |deadline_ms| self.shell.core_mut().local_time_ms(deadline_ms, now_ms) > now_ms + DEADLINE_MARGIN_MS;
+        can_wait
+            && deadline_ms.is_none_or(is_far)
+            && now_ms.abs_diff(*self.proposals.deferred_ms.get_or_insert(now_ms)) < DEFERRED_MS
     }
 
     /// Whether an entry with all waiting commands may be proposed now.
@@ -149,7 +158,8 @@ impl QueueReplica {
     }
 
     fn interval_ms(&self) -> u64 {
-        if self.can_wait() { COLLECT_MS } else { PROPOSE_INTERVAL_MS }
+        let is_unwatched = !self.proposals.has_requests && self.demand.is_empty();
+        if is_unwatched && self.can_wait() { COLLECT_MS } else { PROPOSE_INTERVAL_MS }
     }
 
     fn has_room_in_log(&self) -> bool {
@@ -208,6 +218,7 @@ impl QueueReplica {
             to_add.iter().for_each(|batch| preview.add(batch));
         }
         proposals.is_awaited |= !batches.iter().all(|batch| only_settles(batch));
+        proposals.has_requests |= !batches.iter().all(|batch| only_acknowledges(batch));
         proposals.entry_bytes += batches.iter().map(Bytes::len).sum::<usize>();
         proposals.entry.extend(batches);
     }

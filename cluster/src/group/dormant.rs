@@ -303,8 +303,11 @@ impl<M: Machine> GroupCore<M> {
         };
         match self.leader() {
             _ if self.may_have_lost_log() || self.is_repairing() => return None,
-            // A replica that has missed its promotion cannot campaign. The report wakes the peer.
-            _ if rank(&own) < rank(digest) && !self.members.contains(&self.node) => self.report_log_to(peer),
+            // A replica that has missed its own promotion cannot campaign, and one that has missed the peer's may ask only
+            // nodes that have left. The report wakes the peer.
+            _ if rank(&own) < rank(digest) && ![self.node, peer].iter().all(|node| self.members.contains(node)) => {
+                self.report_log_to(peer);
+            }
             Some(leader) if rank(&own) < rank(digest) && leader == self.node => self.probe_peer(peer),
             Some(_) if rank(&own) < rank(digest) => self.forget_leader(),
             Some(_) | None => {}

@@ -33,7 +33,7 @@ running=''
 clients=()
 sync_ms=${sync_ms:-0} read_ms=${read_ms:-0} tls=${tls:-0}
 # How far above its AMQP ports Warren has those with TLS.
-TLS_OFFSET=100
+TLS_OFFSET=30
 
 # prepare ONLY: lists the brokers to measure in `brokers`, and sets up the tools and the report's directory.
 prepare() {

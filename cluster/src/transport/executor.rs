@@ -1,7 +1,7 @@
 //! Runs the tasks of an outgoing stream [inline](crate::inline), so that a sender's own thread writes to the socket.
 //!
 //! Each is also a task of a runtime with threads of its own, which poll it whenever the thread that wakes it takes no job.
-//! So under load, the streams to two followers are encoded and encrypted beside each other, and beside the incoming ones.
+//! So under load, the outgoing streams are encoded and encrypted beside the incoming ones.
 
 use std::future::poll_fn;
 use std::panic::{AssertUnwindSafe, catch_unwind};

@@ -47,8 +47,8 @@ const STREAMS_MAX: u32 = 64;
 const SNAPSHOT_PEERS_MIN: usize = 8;
 /// The size of the blocking thread pool, which runs snapshot sources, snapshot sinks and DNS lookups.
 const BLOCKING_THREADS_MAX: usize = 32;
-/// The threads for the outgoing streams: one for each follower of a group of three.
-const SENDER_THREADS: usize = 2;
+/// The outgoing streams get one thread for each this many cores. On a small machine, more would only wake each other.
+const CORES_PER_SENDER: usize = 8;
 /// How long a shutdown waits for sinks that block.
 const SHUTDOWN: Duration = Duration::from_secs(2);
 /// The minimum interval between two log lines for the same refusal.
@@ -215,7 +215,7 @@ impl GrpcTransport {
             .map_err(Error::Thread)?;
         let senders = tokio::runtime::Builder::new_multi_thread()
             .enable_all()
-            .worker_threads(SENDER_THREADS)
+            .worker_threads(std::thread::available_parallelism().map_or(1, usize::from).div_ceil(CORES_PER_SENDER))
             .thread_name("warren-send")
             .build()
             .map_err(Error::Thread)?;

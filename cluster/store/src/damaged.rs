@@ -21,7 +21,7 @@ use super::files::{Files, Place};
 use super::journal::Recovery;
 use super::read::{Mode, join};
 use super::scan::Scan;
-use super::view::View;
+use super::view::{View, accept_records};
 use super::{RocksStore, Sizes, families, keys, manifest, open_error, read_only_options, unusable};
 
 /// A damaged store. Reads from damaged or missing files fail, as do all writes.
@@ -57,7 +57,20 @@ impl DamagedStore {
             });
             Ok((replayed.unwrap_or(db), view))
         };
-        let is_whole = |db: &DB| Recovery::of(db, &files).map(|found| found.damage.is_none() && !found.has_batches());
+        // What a start would make of a store whose journal has all that its write-ahead log lacks.
+        let replay = |recovery: Recovery| {
+            let view = View::whole(path, |_| {}).ok()?;
+            let db = DB::open_cf_descriptors(&read_only_options(true), &view.0, families(Sizes::MAX)).ok()?;
+            recovery.replay(&db).ok().map(|()| (db, Some(view)))
+        };
+        let open_whole = || {
+            let opened = open(None)?;
+            Ok(match Recovery::of(&opened.0, &files)? {
+                Recovery { damage: Some(_), .. } => None,
+                recovery if recovery.has_batches() => replay(recovery),
+                _ => Some(opened),
+            })
+        };
         let is_damage = |error: &Error| error.is_damage() || skips_unreadable;
         let failed = |error: io::Error| match error.downcast::<rocksdb::Error>() {
             Ok(error) => open_error(path, &error),
@@ -65,13 +78,14 @@ impl DamagedStore {
         };
         let open_with_new_manifest = || open(Some(View::with_new_manifest(path).map_err(failed)?));
         manifest::restore_current(path);
-        let (db, view) = match open(None).and_then(|opened| Ok((is_whole(&opened.0)?, opened))) {
-            _ if manifest::is_cut(path).or_else(|error| is_damage(&error).then_some(true).ok_or(error))? => {
-                open_with_new_manifest()?
-            }
-            Ok((true, opened)) => opened,
-            Err(error) if !is_damage(&error) => return Err(error),
-            _ => match open(Some(View::whole(path).map_err(failed)?)) {
+        let is_cut = manifest::is_cut(path).or_else(|error| is_damage(&error).then_some(true).ok_or(error))?;
+        let whole =
+            if is_cut { None } else { open_whole().or_else(|error| is_damage(&error).then_some(None).ok_or(error))? };
+        let is_whole = whole.is_some();
+        let (db, view) = match whole {
+            Some(opened) => opened,
+            None if is_cut => open_with_new_manifest()?,
+            None => match open(Some(View::whole(path, accept_records).map_err(failed)?)) {
                 Err(error) if is_damage(&error) => open_with_new_manifest()?,
                 opened => opened?,
             },
@@ -79,7 +93,7 @@ impl DamagedStore {
         let store = RocksStore::new(path, db, Sizes::MAX);
         // If neither list of the replicas is intact, some may be missing from both.
         let list_copies = || store.read_groups(store.entries(), keys::copies(), Mode::Latest, &mut BTreeSet::new());
-        let has_forgotten = view.is_some() || (store.groups().is_err() && list_copies().is_err());
+        let has_forgotten = !is_whole || (store.groups().is_err() && list_copies().is_err());
         match store.check_identity(identity) {
             Err(error @ (Error::WrongIdentity { .. } | Error::OlderFormat { .. } | Error::NewerFormat { .. })) => {
                 Err(error)

@@ -339,6 +339,18 @@ fn the_ring_has_what_the_write_ahead_log_has_not_synced_and_does_not_grow() -> R
     Ok(())
 }
 
+#[test]
+fn a_damaged_store_has_forgotten_nothing_if_the_ring_has_the_rest() {
+    let directory = after_power_cut(1_000);
+    damage(&directory, ".log", |bytes| bytes.truncate(bytes.len() / 2));
+    std::fs::remove_file(directory.0.join("CURRENT")).expect("a store has this file");
+    for _ in 0..2 {
+        let left = directory.open_damaged();
+        assert!(!left.has_forgotten());
+        assert_eq!(left.entry(1, 1, 20), Ok(Some(entry(20, 1, 1_000))));
+    }
+}
+
 fn flip_back(bytes: &mut [u8], from_end: usize) {
     bytes[bytes.len() - from_end] ^= 1;
 }

@@ -12,10 +12,10 @@ use super::{database_options, files, keys};
 pub(super) struct View(pub(super) PathBuf);
 
 impl View {
-    /// A view of all files.
-    pub(super) fn whole(store: &Path) -> io::Result<Self> {
+    /// A view of all files. `mend_log` may change the copies of the write-ahead logs.
+    pub(super) fn whole(store: &Path, mend_log: fn(&mut [u8])) -> io::Result<Self> {
         let view = Self::linking(store, |name| !name.ends_with(".log") && !name.ends_with(files::SUFFIX))?;
-        view.copy_logs(store, "").map(|()| view)
+        view.copy_logs(store, "", mend_log).map(|()| view)
     }
 
     /// A view with a new manifest, which RocksDB makes from the tables.
@@ -30,7 +30,7 @@ impl View {
         let families = [keys::REPLICAS, keys::ENTRIES].map(|name| (name, options.clone()));
         DB::open_cf_with_opts(&options, &view.0, families).map_err(io::Error::other)?;
         // RocksDB replays only logs whose numbers are higher than those in the new manifest.
-        view.copy_logs(store, "10").map(|()| view)
+        view.copy_logs(store, "10", accept_records).map(|()| view)
     }
 
     fn linking(store: &Path, is_linked: fn(&str) -> bool) -> io::Result<Self> {
@@ -48,14 +48,14 @@ impl View {
         Ok(view)
     }
 
-    fn copy_logs(&self, store: &Path, prefix: &str) -> io::Result<()> {
+    fn copy_logs(&self, store: &Path, prefix: &str, mend_log: fn(&mut [u8])) -> io::Result<()> {
         for file in fs::read_dir(store)? {
             let name = file?.file_name().to_string_lossy().into_owned();
             if name.ends_with(".log") {
                 let (from, to) = (std::path::absolute(store.join(&name))?, self.0.join(format!("{prefix}{name}")));
                 match fs::read(&from) {
                     Ok(mut log) => {
-                        accept_records(&mut log);
+                        mend_log(&mut log);
                         fs::write(to, log)?;
                     }
                     // RocksDB reads as far as the device lets it.
@@ -76,7 +76,7 @@ impl Drop for View {
 /// Gives the damaged records of a write-ahead log the checksums that RocksDB expects. It would drop the whole write and
 /// the rest of the block, whereas the values' own checksums cost only the damaged value. Records after the last intact
 /// one stay as they are: a power cut may have torn them.
-fn accept_records(log: &mut [u8]) {
+pub(super) fn accept_records(log: &mut [u8]) {
     let (mut end, mut damaged) = (0, Vec::new());
     while end < log.len() {
         let Some(record) = manifest::record_after(log, end) else {

@@ -7,7 +7,7 @@
 //! ```
 //!
 //! The *ring* is a file that is overwritten in place. Its sync needs no change of the file system's own data, which saves
-//! a third to a half of the requests to the disk.
+//! requests to the disk.
 //!
 //! A *journal* is a record with copies of all batches since the last sync. A start replays those that RocksDB lacks. Its
 //! key is the store's id, by which it is also found behind damage, and its payload is `first_number:u64 (len:u32 batch)*`.

@@ -233,20 +233,29 @@ launch() {
   echo $! >"$DIR/node$n/pid"
 }
 
-await() {
-  local n=$1 until=$((SECONDS + READY_S)) why=
-  while [ $SECONDS -lt $until ]; do
-    if why=$(ctl_of "$n" -q -t 2 await_startup 2>&1); then return; fi
-    if ! pid_of "$n" >/dev/null; then
-      tail -n 20 "$DIR/node$n/log" >&2
-      if tail -n 20 "$DIR/node$n/log" | grep -q 'it was removed from the cluster'; then
-        die "Node $n was forgotten or given up by its cluster: delete $DIR/node$n, then $0 up"
-      fi
-      die "Node $n ended; its log is $DIR/node$n/log"
-    fi
-  done
+# Ends the script if the node's process has ended.
+expect_running() {
+  local n=$1
+  ! pid_of "$n" >/dev/null || return 0
   tail -n 20 "$DIR/node$n/log" >&2
-  die "Node $n is not ready after $READY_S s: $why"
+  if tail -n 20 "$DIR/node$n/log" | grep -q 'it was removed from the cluster'; then
+    die "Node $n was forgotten or given up by its cluster: delete $DIR/node$n, then $0 up"
+  fi
+  die "Node $n ended; its log is $DIR/node$n/log"
+}
+
+# await N...: waits until the nodes serve clients. One of them may wait for another that has ended.
+await() {
+  local n other until why
+  for n; do
+    until=$((SECONDS + READY_S))
+    until why=$(ctl_of "$n" -q -t 2 await_startup 2>&1); do
+      for other; do expect_running "$other"; done
+      [ $SECONDS -ge $until ] || continue
+      tail -n 20 "$DIR/node$n/log" >&2
+      die "Node $n is not ready after $READY_S s: $why"
+    done
+  done
 }
 
 # Whether the process exits within the given number of seconds.
@@ -300,7 +309,7 @@ start() {
     if pid=$(pid_of "$n") && ! is_frozen "$pid"; then running=$((running + 1)); fi
   done
   if [ "$running" -gt $((SIZE / 2)) ]; then
-    for n; do await "$n"; done
+    await "$@"
   else
     say "Node $* runs, and will serve clients once more than half of the cluster's $SIZE nodes do: $running now." \
       "Start the others as well: $0 up"
@@ -315,7 +324,7 @@ up() {
   local n
   for n in "${NODES[@]}"; do pid_of "$n" >/dev/null || check_ports "$n"; done
   for n in "${NODES[@]}"; do launch "$n"; done
-  for n in "${NODES[@]}"; do await "$n"; done
+  await "${NODES[@]}"
   cat <<TEXT
 The cluster is ready. AMQP 0-9-1 and 1.0 (guest/guest), at any node:
 $(for n in "${NODES[@]}"; do echo "  amqp://guest:guest@127.0.0.1:$(amqp_port "$n")"; done)

@@ -243,7 +243,7 @@ impl Admin {
             // Connections of this node; queues and vhosts of the cluster.
             "totals": {
                 "connection_count": self.registry.len(),
-                "queue_count": catalog.all_queues().filter(|queue| queue.is_listed()).count(),
+                "queue_count": catalog.vhosts().map(|vhost| catalog.queue_count(&vhost.name)).sum::<usize>(),
                 "virtual_host_count": catalog.vhosts().count(),
             },
         })

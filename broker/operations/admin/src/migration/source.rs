@@ -24,7 +24,8 @@ use crate::Failure;
 
 /// How long the source has to answer. Exporting the definitions of 100,000 queues takes it seconds.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(15);
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+/// Includes the TLS handshake, which can take a busy RabbitMQ seconds.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 const ANSWER_BYTES_MAX: usize = 256 << 20;
 const CONCURRENT_CALLS_MAX: usize = 8;
 const URL_FORM: &str = "the URL is that of RabbitMQ's HTTP API: http[s]://ADMINISTRATOR:PASSWORD@HOST:PORT";

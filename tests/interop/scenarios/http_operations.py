@@ -281,7 +281,8 @@ def a_silent_node_leaves_its_rows_marked(cluster):
 
 def without_a_majority_reads_work_and_writes_say_why_not(cluster):
     cluster.kill(2, 3)
-    await_health(503, "reached-target-cluster-size", "is-in-service", "alarms", "virtual-hosts", login="guest:guest")
+    await_health(503, "is-in-service", "alarms", "virtual-hosts", login="guest:guest")
+    await_health(200, "reached-target-cluster-size")
     until("a queue is in the minority", lambda: cluster.api("GET", "/queues/%2F/q0")["state"] == "minority")
     equal([node["running"] for node in read_everything(cluster)["/nodes"]], [True, False, False], "the running nodes")
     states = cluster.api("GET", "/vhosts/%2F")["cluster_state"]

@@ -201,7 +201,7 @@ fuzz() {
     RUSTC_BOOTSTRAP=1 CARGO_TARGET_DIR=$CARGO_TARGET_DIR/fuzz \
       cargo fuzz run --fuzz-dir broker/tools/fuzz "$target" --sanitizer none "$new/$target" "broker/tools/fuzz/corpus/$target" \
       -- -max_total_time=$(((${FUZZ_S:-20} + 2) / 3)) -artifact_prefix="$WORK/" -verbosity=0 -print_final_stats=1 2>&1 |
-      tee "$log"
+      sed '/ # Uses: [0-9]*$/d' | tee "$log"
     runs=$(awk '/^stat::number_of_executed_units:/ { print $2 }' "$log")
     [ "${runs:-0}" -gt 0 ] || die "The fuzzer has tried no input"
     echo "1 passed, 0 failed"

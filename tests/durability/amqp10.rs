@@ -2,6 +2,8 @@
 
 use warren_tests::amqp::Socket;
 use warren_tests::amqp::method::QueueDeclare;
+use warren_tests::amqp::shorthand::with;
+use warren_tests::amqp::wire::{self, Table};
 use warren_tests::amqp10::*;
 use warren_tests::cluster::Cluster;
 use warren_tests::load::{cluster_with, declare};
@@ -121,13 +123,15 @@ fn without_a_quorum_credit_runs_out() {
 
 #[test]
 fn a_link_to_an_unavailable_queue_stops_no_other_link() {
-    let mut cluster = cluster_with(&[("quorum", "quorum"), ("other", "quorum")]);
-    let mut old = cluster.login(0).connect();
-    let (channel, queue) = (old.channel(), "transient".into());
-    old.call(channel, &QueueDeclare { queue, ..Default::default() });
+    let mut cluster = cluster_with(&[("healthy", "quorum")]);
+    let mut old = cluster.login(2).connect();
+    let channel = old.channel();
+    for queue in ["quorum", "other"] {
+        old.call(channel, &with(queue, "quorum", Table::from([("x-quorum-initial-group-size", wire::Value::I32(1))])));
+    }
     let mut client = Client::connect(&cluster.login(0));
-    let healthy = client.sender("/queues/transient");
-    cluster.kill_in_turn(1, 2);
+    let healthy = client.sender("/queues/healthy");
+    cluster.kill(2);
     let message = data([0; 20_000]).bytes();
     let stalled = [(QUORUM, false), ("/queues/other", true)].map(|(address, settled)| {
         let ((link, _), mut sent) = (client.attach(to(address)), 0);
@@ -146,9 +150,7 @@ fn a_link_to_an_unavailable_queue_stops_no_other_link() {
         assert!(sent >= 170, "{sent}");
         (link, FIRST.wrapping_add(sent))
     });
-    cluster.spawn(1);
-    cluster.spawn(2);
-    cluster.await_healthy();
+    cluster.start_node(2);
     for (link, count) in stalled {
         client.expect(of!(flow: handle = link, delivery_count = count));
     }

@@ -47,6 +47,8 @@ fn a_fourth_node_joins_under_load_and_carries_queues() {
     let queues = QUEUES.map(|(queue, _)| queue);
     let load = Load::start_at(&cluster, &[0, 1, 2, NEW], &queues, 2);
     load.await_confirms(PROGRESS, PATIENCE);
+    // Otherwise the new node's share of the replicas may come before the commands below.
+    ctl(&cluster, 0, &["pause_reconciliation"]);
     cluster.join(NEW);
     await_members(&cluster);
     load.await_confirms(PROGRESS, PATIENCE);
@@ -121,6 +123,7 @@ fn a_dead_node_is_replaced_by_a_new_one_under_load() {
     load.await_confirms(PROGRESS, PATIENCE);
     // With an empty data directory, the forgotten node joins again under its old name.
     fs::remove_dir_all(cluster.data(2)).expect("it is there");
+    ctl(&cluster, 0, &["pause_reconciliation"]);
     cluster.join(2);
     await_members(&cluster);
     for queue in queues {

@@ -10,6 +10,7 @@ import http.client
 import itertools
 import json
 import os
+import re
 import signal
 import statistics
 import subprocess
@@ -106,7 +107,7 @@ def operate():
 
 
 def come_and_go(outcomes):
-    """These fail when a fault strikes them. The next of the same name deletes what they have left."""
+    """These fail when a fault strikes them. The next of the same name deletes what they have left, or names it in its error."""
     for name in itertools.cycle([*PASSING, "operators"]):
         if is_over.wait(1):
             return
@@ -115,15 +116,17 @@ def come_and_go(outcomes):
         else:
             ended = subprocess.run(perf(name, PASSING[name] + " --stall 10", slice(1)), capture_output=True)
             outcomes[name, ended.returncode == 0] += 1
+            for queue in re.findall(rf"{name}-\d+", ended.stderr.decode()):
+                subprocess.run([CLUSTER, "ctl", "delete_queue", queue], capture_output=True)
 
 
 def sample(node):
-    """The node's use of each resource; None if it does not run."""
+    """The node's use of each resource; None if it does not run. Its program's pages, which come and go, do not count."""
     try:
         process = Path("/proc", (DIRECTORY / f"node{node}/pid").read_text().strip())
         status = dict(line.split(":", 1) for line in (process / "status").read_text().splitlines())
         used = subprocess.run(["du", "-sk", "--exclude=reserve", DIRECTORY / f"node{node}/data"], capture_output=True, text=True)
-        return {"pid": int(process.name), "memory_mib": int(status["VmRSS"].split()[0]) / 1024, "threads": int(status["Threads"]),
+        return {"pid": int(process.name), "memory_mib": int(status["RssAnon"].split()[0]) / 1024, "threads": int(status["Threads"]),
                 "disk_mib": int(used.stdout.split()[0]) / 1024, "files": len(os.listdir(process / "fd"))}
     except (OSError, KeyError, IndexError):
         return None
@@ -163,7 +166,8 @@ def main():
         output.seek(0)
         verdicts.append((status == 0, f"{name}\n" + "".join("    " + line for line in output.readlines()[-16:]).rstrip()))
     for name in [*PASSING, "operators"]:
-        verdicts.append((outcomes[name, True] > 0, f"{name}: {outcomes[name, True]} runs, and {outcomes[name, False]} that failed"))
+        good, bad = outcomes[name, True], outcomes[name, False]
+        verdicts.append((good > bad, f"{name}: {good} runs, and {bad} that failed"))
     for node in (1, 2, 3):
         log = (DIRECTORY / f"node{node}/log").read_text(errors="replace")
         verdicts.append(("panic" not in log, f"node {node} has had no panic"))

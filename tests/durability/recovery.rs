@@ -130,6 +130,7 @@ fn forced_recovery_keeps_the_messages_of_the_only_survivor_of_three() {
 fn forced_recovery_works_with_two_survivors_of_five() {
     const ALL: [usize; 5] = [0, 1, 2, 3, 4];
     let mut cluster = cluster_with(&[("one", "quorum"), ("two", "quorum"), ("most", "quorum")]);
+    ctl(&cluster, 0, &["pause_reconciliation"]);
     cluster.join(3);
     cluster.join(4);
     await_members(&cluster);
@@ -200,6 +201,7 @@ fn await_advice(cluster: &Cluster, command: &[&str], parts: &[&str]) {
 fn a_queue_whose_running_replicas_have_no_majority_of_votes_goes_on_as_explained() {
     let mut cluster = cluster_with(&[("orders", "quorum")]);
     publish_numbers(&cluster, 0, "orders", 0..MESSAGES);
+    ctl(&cluster, 0, &["pause_reconciliation"]);
     cluster.join(3);
     cluster.join(4);
     await_some("all five vote on the metadata", PATIENCE, || {

@@ -10,6 +10,7 @@ use std::any::Any;
 use std::fs;
 use std::io::Write as _;
 use std::net::{TcpStream, UdpSocket};
+use std::ops::Range;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::PathBuf;
 use std::process::{Child, Command, ExitStatus, Stdio};
@@ -35,14 +36,14 @@ const CALL_S: u64 = 20;
 const READY_S: u64 = 2;
 /// Polling interval.
 const PAUSE: Duration = Duration::from_millis(25);
-/// The lowest port that test clusters use. It is below the ephemeral port range.
-const FIRST_PORT: u16 = 28_000;
+/// The ports of test clusters. `tests/run.sh` uses those above, and outgoing connections take theirs from 32,768 up.
+const PORTS: Range<u16> = 16_000..26_000;
 const PORTS_EACH: u16 = 20;
 const SECRET: &str = "the secret of a cluster under test";
 
 /// Every cluster holds this lock: for writing if it must run alone, otherwise for reading.
 static RUNNING: RwLock<()> = RwLock::new(());
-static NEXT_PORTS: AtomicU16 = AtomicU16::new(FIRST_PORT);
+static NEXT_PORTS: AtomicU16 = AtomicU16::new(PORTS.start);
 
 /// A test cluster of real broker processes, with its own directory and ports.
 pub struct Cluster {
@@ -668,8 +669,9 @@ pub fn send(pid: u32, signal: &str) -> bool {
 
 /// Finds a range of free ports for one cluster, and returns its first port.
 pub(crate) fn free_ports() -> u16 {
-    for _ in 0..200 {
+    loop {
         let first = NEXT_PORTS.fetch_add(PORTS_EACH, Ordering::Relaxed);
+        assert!(PORTS.contains(&first), "no free ports in {PORTS:?}");
         // Suites run side by side. A process reserves a range for its whole life by binding its first port for UDP.
         let Ok(reservation) = UdpSocket::bind(("127.0.0.1", first)) else { continue };
         // Probe by connecting, not by binding: a child process that another thread forks would inherit the listener,
@@ -679,5 +681,4 @@ pub(crate) fn free_ports() -> u16 {
             return first;
         }
     }
-    panic!("no free ports from {FIRST_PORT} up");
 }

@@ -67,13 +67,14 @@ impl Admin {
         let catalog = self.view.catalog();
         let is_left = |node: &u64| !catalog.is_gone(*node);
         let has_nobody = || queue.is_lost() || !queue.replicas().iter().any(is_left);
+        let uncounted = || Ok(vec![json!({"messages": "an unknown number of"}).to_string()]);
         if !queue.is_transient() && (has_nobody() || self.has_no_usable_replica(&queue).await) {
             if delete.if_empty || delete.if_unused {
                 let text = format!("no replica of {} can tell whether it is empty or unused", queue.resource());
                 return Err(Failure::refused(text));
             }
             self.submit(Change::DiscardQueue { group: queue.group }).await?;
-            return Ok(vec![json!({"messages": "an unknown number of"}).to_string()]);
+            return uncounted();
         }
         if queue.is_hidden() {
             return Err(Failure::refused(format!("'{name}' in vhost '{vhost}' can only be deleted once it is lost")));
@@ -87,6 +88,11 @@ impl Admin {
             Some(Reply::DeleteRefused(refused)) => {
                 let why = if refused.in_use { "in use" } else { "not empty" };
                 Err(Failure::refused(format!("queue '{name}' in vhost '{vhost}' {why}")))
+            }
+            // The queue's leader reports the deletion to the metadata too, and that news can overtake its reply.
+            None if self.view.catalog().queue_by_group(queue.group).is_none_or(|queue| queue.is_ended()) => {
+                self.submit(Change::DeleteQueue { group: queue.group }).await?;
+                uncounted()
             }
             _ => Err(Failure::unavailable()),
         }

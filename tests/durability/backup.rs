@@ -7,7 +7,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::{Child, Command, Output, Stdio};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::{Duration, UNIX_EPOCH};
 
 use serde_json::json;
 use warren_tests::amqp::method::{BasicConsume, BasicReject, ExchangeDeclare, QueueBind};
@@ -231,11 +231,12 @@ fn messages_come_back_as_they_were_and_bad_input_changes_nothing() {
     for number in 0..6 {
         fill(&mut client, "log", &[&format!("{number:01000}")]);
     }
-    let now_s = || SystemTime::now().duration_since(UNIX_EPOCH).expect("it is after 1970").as_secs();
-    let await_second =
-        |second| await_some("time passes", PATIENCE, || (now_s() >= second).then_some(()).ok_or_else(String::new));
-    let second = now_s() + 1;
-    await_second(second);
+    // A node's clock counts whole milliseconds, and can be a few off this one.
+    let (now, margin) = (|| UNIX_EPOCH.elapsed().expect("it is after 1970"), Duration::from_millis(5));
+    let second = (now() + margin).as_secs() + 1;
+    await_some("time passes", PATIENCE, || {
+        (now() - margin >= Duration::from_secs(second)).then_some(()).ok_or_else(String::new)
+    });
     fill(&mut client, "log", &["last"]);
     let stream = read_stream(&mut client, "first".into());
     assert_ne!(stream[0].0, Some(Value::I64(0)), "retention has dropped messages");

@@ -123,6 +123,12 @@ impl World {
             if !process.sweep.is_done() {
                 unrest += &format!("the sweep of node {id} goes on; ");
             }
+            // A replica that is just waking is neither dormant nor running, and may be its queue's only one.
+            for queue in process.catalog().all_queues().filter(|queue| queue.replicas().contains(id)) {
+                if self.replicas(queue.group).next().is_none() {
+                    unrest += &format!("group {} has no replica that can be checked; ", queue.group);
+                }
+            }
             for group in process.left_over() {
                 unrest += &format!("node {id} keeps group {group}, whose queue is no more; ");
             }

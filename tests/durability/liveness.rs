@@ -126,7 +126,8 @@ fn a_first_start_traffic_and_a_rolling_restart_log_no_warning() {
         cluster.start_node(node);
         cluster.await_healthy();
     }
-    cluster.stop_all();
+    // Not after the end: the node that gets its signal last is right to say that it has no majority.
     (0..NODES).for_each(|node| assert_no_false_alarm(&cluster.log(node)));
+    cluster.stop_all();
     cluster.finish();
 }

@@ -352,12 +352,14 @@ impl Ledger {
             |settings: &Settings| settings.dead_letters == DeadLetters::To(stay.queue) && !settings.at_least_once;
         let deaths = message.stays.values().rev().filter_map(|stay| stay.death);
         let is_cycle = deaths.take_while(|(_, reason)| *reason != "rejected").any(|(from, _)| from == stay.queue);
+        // A classic queue may deliver a publish that is then lost with its leader, and a duplicate for the next one.
+        let is_taken_in = stay.is_delivered && plan.kind != Kind::Classic;
         let exits = [
             (Exit::Acknowledged, stay.is_acknowledged),
             (Exit::Dropped, plan.ever(drops)),
             (Exit::Purged, !stay.is_committed && (history.open_purges > 0 || history.purged_ms >= since_ms)),
             (Exit::Deleted, history.ended_ms >= since_ms && (is_deleted || plan.ends_by_itself())),
-            (Exit::Duplicate, plan.deduplicates && message.has_key && !stay.is_delivered),
+            (Exit::Duplicate, plan.deduplicates && message.has_key && !is_taken_in),
             (Exit::NodeLost, is_lost(stay.queue) || source.is_some_and(is_lost)),
             (Exit::Refused, plan.ever(Settings::refuses) && source.is_some_and(|from| self.plans[from].ever(gives_up))),
             (Exit::NoRoute, is_outside && plan.may_end() && history.unbound_ms >= since_ms),

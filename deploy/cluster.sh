@@ -9,6 +9,7 @@
 #   cluster.sh drill [S]   for S (30) seconds, kill and freeze nodes while clients work; then account for every message
 #   cluster.sh drill S amqp10 the same over AMQP 1.0
 #   cluster.sh drill S mqtt   the same with persistent MQTT sessions and QoS 2
+#   cluster.sh drill S groups the same with message groups, whose strict order is checked
 #   cluster.sh drill growth   the same while a lone node grows to six, a zone is killed and a node is replaced;
 #                          begin with WARREN_NODES=1 WARREN_ZONES=3 cluster.sh up
 #   cluster.sh join        start one more node, which joins the cluster
@@ -431,7 +432,8 @@ drill() {
     amqp) ;;
     amqp10) arguments+=(--protocol amqp10) scheme=amqp ;;
     mqtt) arguments=(--queues 9 --qos 2 --rate "$DRILL_MQTT_RATE") what='9 topics with QoS 2' ;;
-    *) die "A drill with $scheme? amqp, amqp10 or mqtt" ;;
+    groups) arguments+=(--keys 100 --message-groups) scheme=amqp what+=' with 100 message groups each' ;;
+    *) die "A drill with $scheme? amqp, amqp10, mqtt or groups" ;;
   esac
   any_node >/dev/null
   for n in "${NODES[@]}"; do

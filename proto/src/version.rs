@@ -7,8 +7,10 @@
 
 /// The oldest version that this build supports.
 pub const FIRST: u16 = 1;
+/// Adds message groups, and de-duplication for a time.
+pub const MESSAGE_GROUPS: u16 = 2;
 /// The newest version that this build supports. A new cluster begins with it.
-pub const LATEST: u16 = 1;
+pub const LATEST: u16 = MESSAGE_GROUPS;
 /// For tests of rolling upgrades: a node that supports this version stands in for the next build. It applies such
 /// entries like those of [`LATEST`].
 pub const NEXT: u16 = LATEST + 1;

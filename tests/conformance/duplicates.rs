@@ -1,10 +1,10 @@
-//! Queues with `x-message-deduplication`, which detect duplicates by the header `x-deduplication-header`.
+//! Queues and exchanges with `x-message-deduplication`, which detect duplicates by the header `x-deduplication-header`.
 
 use warren_tests::amqp::Client;
 use warren_tests::amqp::method::*;
 use warren_tests::amqp::wire::{Properties, Table, Value};
 
-use crate::case::{Case, ack, counts, differs, drain, with};
+use crate::case::{Case, ack, bind, counts, differs, drain, exchange, with};
 
 fn keyed(key: impl Into<Value>) -> Properties {
     Properties { headers: Some(Table::from([("x-deduplication-header", key.into())])), ..Properties::persistent() }
@@ -83,4 +83,88 @@ fn a_deduplication_key_can_be_used_again_once_its_message_is_gone() {
         assert_eq!(drain(&mut client, channel, &queue), ["5"], "{kind}");
         client.close();
     }
+}
+
+fn for_an_hour() -> Table {
+    Table::from([("x-message-deduplication", Value::from(true)), ("x-cache-ttl", 3_600_000.into())])
+}
+
+#[test]
+fn with_a_time_a_repeat_is_dropped_after_the_first_has_left_but_its_dead_letter_is_not() {
+    let case = Case::new();
+    let Some((mut client, channel, _)) = begin(&case, "classic") else { return };
+    let (queue, mut arguments) = (case.queue("timed"), for_an_hour());
+    arguments.0.push(("x-dead-letter-exchange".into(), "".into()));
+    client.call(channel, &with(&queue, "quorum", arguments));
+    client.publish(channel, "", &queue, &keyed("a"), b"first");
+    client.confirmed(channel);
+    let (first, _) = client.get(channel, &queue, false).expect("a message");
+    client.send(channel, &BasicReject { delivery_tag: first.tag, requeue: false });
+    assert_eq!(client.until("it comes back", |client| client.get(channel, &queue, true)).0.text(), "first");
+
+    // Nor is one that a client brings back, or one with an empty key.
+    let mut dead = keyed("a");
+    dead.headers.iter_mut().for_each(|headers| headers.0.push(("x-death".into(), Value::Array(Vec::new()))));
+    for properties in [dead, keyed(""), keyed("")] {
+        client.publish(channel, "", &queue, &properties, b"kept");
+    }
+    client.confirmed(channel);
+    assert_eq!(drain(&mut client, channel, &queue), ["kept"; 3]);
+
+    let mut brief = keyed("b");
+    brief.headers.iter_mut().for_each(|headers| headers.0.push(("x-cache-ttl".into(), 1.into())));
+    let mut copies = Vec::new();
+    client.until("a message's own time ends", |client| {
+        client.publish(channel, "", &queue, &keyed("a"), b"repeat");
+        client.publish(channel, "", &queue, &brief, b"brief");
+        client.confirmed(channel);
+        copies.extend(drain(client, channel, &queue));
+        (copies.len() > 1).then_some(())
+    });
+    assert_eq!(copies, ["brief", "brief"]);
+    client.close();
+}
+
+#[test]
+fn an_exchange_drops_a_repeat_only_for_the_queues_that_have_the_first_copy() {
+    let case = Case::new();
+    let Some((mut client, channel, _)) = begin(&case, "classic") else { return };
+    for (kind, arguments) in
+        [("x-message-deduplication", Table::from([("x-cache-size", "9")])), ("topic", for_an_hour())]
+    {
+        let [front, once] = ["front", "once"].map(|label| case.exchange(&format!("{label}-{kind}")));
+        let [early, late, beside] =
+            ["early", "late", "beside"].map(|label| case.declared(&mut client, channel, &format!("{label}-{kind}")));
+        client.call(channel, &exchange(&front, "fanout"));
+        client.call(channel, &ExchangeDeclare { arguments, ..exchange(&once, kind) });
+        client.call(channel, &ExchangeBind { destination: once.clone(), source: front.clone(), ..Default::default() });
+        client.call(channel, &bind(&beside, &front, ""));
+        for (queue, body) in [(&early, "1"), (&late, "2")] {
+            client.call(channel, &bind(queue, &once, "#"));
+            client.publish(channel, &front, "", &keyed("a"), body.as_bytes());
+        }
+        client.publish(channel, &once, "", &keyed("a"), b"3");
+        client.confirmed(channel);
+        let (delivery, _) = client.get(channel, &early, true).expect("the first copy");
+        assert_eq!(delivery.content.properties(), keyed("a"), "the exchange leaves no trace");
+        let left = [early, late, beside].map(|queue| drain(&mut client, channel, &queue).concat());
+        assert_eq!(left, ["", "2", "12"], "{kind}");
+    }
+    client.close();
+}
+
+#[test]
+fn an_invalid_time_or_size_is_refused() {
+    let case = Case::new();
+    let Some((mut client, ..)) = begin(&case, "classic") else { return };
+    let channel = client.channel();
+    let closed = client.refused(channel, &with(&case.queue("timed"), "classic", Table::from([("x-cache-ttl", 1_000)])));
+    assert!(closed.code == 406 && closed.text.ends_with("it needs x-message-deduplication"), "{closed:?}");
+    let (channel, arguments) = (client.channel(), Table::from([("x-cache-size", "many")]));
+    let closed = client.refused(
+        channel,
+        &ExchangeDeclare { arguments, ..exchange(&case.exchange("once"), "x-message-deduplication") },
+    );
+    assert!(closed.code == 406 && closed.text.contains("'x-cache-size'"), "{closed:?}");
+    client.close();
 }

@@ -35,6 +35,7 @@ mod histories;
 mod http;
 mod limits;
 mod local_random;
+mod message_groups;
 mod mqtt;
 mod negotiation;
 mod operators;

@@ -185,7 +185,7 @@ fn leader_changes(what: &str, kind: &str, take: impl Fn(&mut Cluster, usize), ba
 
     receipts.extend(before.iter().chain(&after).chain(&last).map(|delivery| receipt(QUEUE, delivery)));
     let sendings = (0..3 * held).map(|message| Sending { message, channel: 0, confirmed: true }).collect();
-    let history = History { sendings: [(0, sendings)].into(), receipts: vec![receipts] };
+    let history = History { sendings: [(0, sendings)].into(), receipts: vec![receipts], ..History::default() };
     let account = assert_kept(what, &history);
     assert_eq!((account.delivered, account.redelivered), (3 * HELD, 0), "{what}: delivered again");
     println!(

@@ -36,7 +36,7 @@ fn publish(cluster: &Cluster, node: usize, numbers: std::ops::Range<u64>) {
 fn all_there(what: &str, cluster: &Cluster, node: usize, count: u64) {
     let receipts = take_until_empty(cluster, node, QUEUE, 100);
     let sendings = (0..count).map(|message| Sending { message, channel: 0, confirmed: true }).collect();
-    let history = History { sendings: [(0, sendings)].into(), receipts: vec![receipts] };
+    let history = History { sendings: [(0, sendings)].into(), receipts: vec![receipts], ..History::default() };
     assert_kept(what, &history);
 }
 

@@ -70,7 +70,7 @@ pub(crate) fn assert_good(cluster: &Scripted, output: &str) {
 #[test]
 fn a_drill_loses_nothing_and_cleans_up_also_when_it_is_interrupted() {
     let cluster = Scripted::start(3);
-    for protocol in ["amqp", "amqp10"] {
+    for protocol in ["amqp", "amqp10", "groups"] {
         let output = cluster.run(&["drill", "1", protocol]);
         assert!(output.contains("node 1 killed") && output.contains("reconnected"), "{output}");
         assert_good(&cluster, &output);

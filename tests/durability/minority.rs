@@ -129,7 +129,11 @@ fn case(what: &str, alone: impl Fn(usize) -> usize) {
     assert_eq!(after.confirmed, COUNT as usize, "{what}: of a whole cluster again");
 
     let receipts = take_until_empty(&cluster, dead[0], QUEUE, 0);
-    let history = History { sendings: [(0, book.sendings), (1, other.sendings)].into(), receipts: vec![receipts] };
+    let history = History {
+        sendings: [(0, book.sendings), (1, other.sendings)].into(),
+        receipts: vec![receipts],
+        ..History::default()
+    };
     let account = assert_kept(what, &history);
     println!("{what}: back again: of {COUNT} waiting {} confirmed and {} nacked", waiting.confirmed, waiting.nacked);
     assert_eq!(account.redelivered, 0, "{what}: nothing was delivered before");

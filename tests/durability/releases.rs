@@ -10,6 +10,7 @@ use warren_tests::program::TOP;
 use self::sample::{Origin, Sample};
 use crate::backup::{ALONE, cluster_of_one};
 use crate::members::ctl;
+use crate::upgrades::{add_two_and_hold, declare_ordered};
 
 pub(crate) mod sample;
 
@@ -56,6 +57,13 @@ fn the_data_directories_of_each_release_open() {
         for log in (0..NODES).map(|node| cluster.log(node)) {
             assert!(!log.contains(" ERROR ") && !log.contains("damaged") && !log.contains("restored"), "{log}");
         }
+        if archive.ends_with(Path::new("0.1.0").join(ARCHIVE)) {
+            let refusal = declare_ordered(&cluster, 0, "ordered").expect_err("the cluster has its old formats");
+            assert!(refusal.contains("'x-message-group-by'") && refusal.contains("enable_feature_flag"), "{refusal}");
+        }
+        ctl(&cluster, 1, &["enable_feature_flag", "all"]);
+        declare_ordered(&cluster, 0, "ordered").expect("the cluster has switched");
+        assert_eq!(add_two_and_hold(&cluster, 2, "ordered"), 1);
         cluster.finish();
     }
 }

@@ -7,6 +7,9 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use warren_tests::amqp::method::BasicNack;
+use warren_tests::amqp::shorthand::{counts, fill, with};
+use warren_tests::amqp::wire::Table;
 use warren_tests::cluster::{Cluster, NODES, PATIENCE, await_some, name};
 use warren_tests::load::{Load, declare};
 use warren_tests::program::warren;
@@ -55,6 +58,26 @@ fn has_switched(cluster: &Cluster, node: usize) -> bool {
     !ctl(cluster, node, &["list_feature_flags"]).contains("disabled")
 }
 
+/// Declares a queue whose messages are all in one message group. The error is the text of the refusal.
+pub(crate) fn declare_ordered(cluster: &Cluster, node: usize, queue: &str) -> Result<(), String> {
+    let mut client = cluster.login(node).connect();
+    let (channel, arguments) = (client.channel(), Table::from([("x-message-group-by", "routing-key")]));
+    client.try_call(channel, &with(queue, "quorum", arguments)).map(drop).map_err(|closed| closed.text)
+}
+
+/// Publishes two messages to that queue. Returns how many a client can then hold at once; they go back to the queue.
+pub(crate) fn add_two_and_hold(cluster: &Cluster, node: usize, queue: &str) -> usize {
+    let mut client = cluster.login(node).connect();
+    fill(&mut client, queue, &["1", "2"]);
+    let channel = client.channel();
+    let held = std::iter::from_fn(|| client.get(channel, queue, false)).count();
+    client.send(channel, &BasicNack { delivery_tag: 0, multiple: true, requeue: true });
+    // The answer comes after the settlement is committed.
+    counts(&mut client, channel, queue);
+    client.close();
+    held
+}
+
 /// The files below a directory, with their contents.
 fn files(directory: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     let paths = fs::read_dir(directory).expect("it exists").map(|entry| entry.expect("it can be listed").path());
@@ -70,11 +93,18 @@ fn a_cluster_is_upgraded_rolled_back_and_upgraded_for_good() {
     let sample = Sample::new(&cluster, VHOST);
     sample::end_queue(&cluster, VHOST);
     declare(&cluster, &QUEUES.map(|queue| (queue, queue)));
+    // Release 0.1.0 takes the arguments for message groups, and ignores them.
+    declare_ordered(&cluster, 0, "ordered").expect("every release accepts it");
+    let has_groups = add_two_and_hold(&cluster, 0, "ordered") == 1;
     let definitions = ctl(&cluster, 0, &["export_definitions"]);
     let load = Load::start(&cluster, &QUEUES, 2);
 
     for node in 0..NODES {
         replace(&mut cluster, &load, node, Release::Newer);
+        declare_ordered(&cluster, node, "ordered").expect("its clients go on");
+        let new = declare_ordered(&cluster, node, "new");
+        assert!(has_groups || new.is_err_and(|text| text.contains("enable_feature_flag")), "a new one is refused");
+        assert_eq!(add_two_and_hold(&cluster, node, "ordered"), if has_groups { 1 } else { 4 + 2 * node });
         if let Some(behind) = (node + 1..NODES).next() {
             let refusal = cluster.ctl(behind, &["enable_feature_flag", "all"]).expect_err("a node is behind");
             assert!(refusal.contains(&name(behind)) && !refusal.contains(&name(node)), "{refusal}");
@@ -112,6 +142,13 @@ fn a_cluster_is_upgraded_rolled_back_and_upgraded_for_good() {
         is_done.then_some(()).ok_or_else(|| format(0))
     });
 
+    // The messages from before the switch leave as they would have, and the later ones in strict order.
+    declare_ordered(&cluster, 0, "new").expect("the cluster has switched");
+    assert_eq!(add_two_and_hold(&cluster, 0, "new"), 1);
+    assert_eq!(add_two_and_hold(&cluster, 0, "ordered"), if has_groups { 1 } else { 2 + 2 * NODES + 1 });
+    ctl(&cluster, 0, &["set_policy", "grouped", "^(quorum|classic)$", r#"{"message-group-by": "user-id"}"#]);
+    load.await_confirms(PROGRESS, PATIENCE);
+
     // From now on, the older release touches no data directory, and does not get in with an empty one.
     cluster.kill(0);
     cluster.program = Release::Older.program();
@@ -128,6 +165,7 @@ fn a_cluster_is_upgraded_rolled_back_and_upgraded_for_good() {
     Release::Newer.spawn(&mut cluster, 0);
     cluster.await_healthy();
     load.conclude("upgraded", &cluster, &QUEUES);
+    ctl(&cluster, 0, &["clear_policy", "grouped"]);
     sample::check_definitions(&cluster, 0, &definitions);
     sample::check(&cluster, 0, VHOST, Origin::Disk);
     cluster.finish();

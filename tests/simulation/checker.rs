@@ -53,6 +53,16 @@ impl Message {
     }
 }
 
+/// What clients have got of a message group in strict order.
+#[derive(Default)]
+struct MessageGroup {
+    /// The latest message, and all that were delivered before it.
+    latest: Option<MessageId>,
+    passed: BTreeSet<MessageId>,
+    /// Whether a client has answered the latest delivery.
+    is_answered: bool,
+}
+
 /// An entry of which every copy was damaged.
 pub(crate) struct Destroyed {
     pub(crate) group: GroupId,
@@ -89,6 +99,8 @@ pub(crate) struct Checker {
     holders: BTreeMap<MessageId, u64>,
     /// The active client of each queue with a single active consumer.
     active: BTreeMap<usize, u64>,
+    /// The message groups in strict order, by queue and key.
+    message_groups: BTreeMap<(usize, u64), MessageGroup>,
     /// For each read that has left its node, by group, session and number: the latest leader at that time.
     reads: BTreeMap<(GroupId, SessionId, u64), (u64, u64)>,
     pub(crate) answered_reads: u64,
@@ -118,6 +130,8 @@ pub(crate) struct Checker {
     /// Deliveries to AMQP 1.0 clients, and their drains that were answered.
     pub(crate) transfers: u64,
     pub(crate) drains: u64,
+    /// Deliveries in strict order that have followed another message of their message group.
+    pub(crate) successors: u64,
     pub(crate) routing: RoutingChecker,
     pub(crate) ledger: Ledger,
     pub(crate) violation: Option<Violation>,
@@ -311,6 +325,30 @@ impl Checker {
             // The publish may be lost and sent again, while this client holds the message.
             self.holders.remove(&id);
         }
+    }
+
+    /// Checks a delivery from a message group in strict order, by its queue and key. Must precede [`Checker::check_delivery`].
+    pub(crate) fn check_strict_order(&mut self, client: u64, group: (usize, u64), id: MessageId) -> Result<(), String> {
+        if self.is_doubted(client) {
+            return Ok(());
+        }
+        let group = self.message_groups.entry(group).or_default();
+        if group.passed.contains(&id) {
+            return Err(format!("{id:?} comes again after its successor has left"));
+        }
+        let (before, is_answered) = (group.latest.replace(id), std::mem::take(&mut group.is_answered));
+        let Some(before) = before.filter(|before| *before != id) else { return Ok(()) };
+        group.passed.insert(before);
+        self.successors += 1;
+        match self.holders.get(&before).filter(|_| !is_answered) {
+            Some(holder) => Err(format!("{id:?} is delivered while client {holder} holds its predecessor {before:?}")),
+            None => Ok(()),
+        }
+    }
+
+    /// Records that a client settles or requeues a message of this message group.
+    pub(crate) fn answered(&mut self, group: (usize, u64), id: MessageId) {
+        self.message_groups.entry(group).and_modify(|group| group.is_answered |= group.latest == Some(id));
     }
 
     /// Lets the next delivery of a message count as its first.

@@ -12,11 +12,15 @@
 use serde_json::{Value as Json, json};
 use warren_codec::amqp091::{Method, Table, Value};
 
+use super::checker::MessageId;
 use super::client::{short, text};
 use super::random::Random;
 
 pub(crate) const AUDIT: &str = "audit";
 pub(crate) const DELAYED: &str = "delayed";
+/// The headers with a message's [`group_keys`], and that with the key that it shares with its twin.
+pub(crate) const KEYS: [&str; 2] = ["account", "tenant"];
+pub(crate) const TWINS: &str = "twins";
 const DEAD_LETTERS: &str = "amq.topic";
 
 /// A queue, and how clients use it.
@@ -27,6 +31,8 @@ pub(crate) struct QueuePlan {
     pub(crate) has_priorities: bool,
     pub(crate) has_single_consumer: bool,
     pub(crate) deduplicates: bool,
+    /// Whether it remembers the keys of [twins](crate::ledger::twin) for longer than the run lasts.
+    pub(crate) remembers: bool,
     /// A single element is declared as arguments. Several are policies, between which the operator switches.
     pub(crate) settings: Vec<Settings>,
     /// Its consumers before the drain phase.
@@ -61,6 +67,8 @@ pub(crate) struct Settings {
     retry: Option<&'static str>,
     pub(crate) dead_letters: DeadLetters,
     pub(crate) at_least_once: bool,
+    /// The header with the key of the message groups, and their concurrency.
+    grouping: Option<(&'static str, u64)>,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -76,6 +84,11 @@ pub(crate) enum DeadLetters {
 /// One of the choices in one of `odds` cases.
 pub(crate) fn sometimes<T: Copy>(random: &mut Random, odds: u64, choices: &[T]) -> Option<T> {
     (random.below(odds) == 0).then(|| *random.pick(choices))
+}
+
+/// A message's values for the headers [`KEYS`]. 0 means that it lacks the header.
+pub(crate) fn group_keys(id: MessageId) -> [u64; 2] {
+    [id.number * 2 / 3 % 9, id.publisher]
 }
 
 pub(crate) fn queue_name(queue: usize) -> String {
@@ -105,11 +118,39 @@ impl QueuePlan {
             has_priorities: kind == Kind::Quorum || random.below(3) == 0,
             has_single_consumer: random.below(4) == 0,
             deduplicates: random.below(6) == 0,
+            remembers: false,
             settings,
             consumers: random.below(3),
             is_purged: random.below(5) == 0,
             deletion: sometimes(random, 3, &[Deletion::Always, Deletion::IfEmpty, Deletion::IfUnused]),
         }
+    }
+
+    /// Adds what the first release does not have.
+    pub(crate) fn draw_newer(&mut self, random: &mut Random) {
+        self.remembers = random.below(5) == 0;
+        let strict = [Some((KEYS[0], 1))];
+        let mixed = [None, strict[0], Some((KEYS[0], 0)), Some((KEYS[0], 2)), Some((KEYS[1], 1))];
+        let choices = *random.pick(&[&[None][..], &[None], &strict, &strict, &mixed[1..4], &mixed]);
+        self.settings.iter_mut().for_each(|settings| settings.grouping = *random.pick(choices));
+    }
+
+    pub(crate) fn needs_switch(&self) -> bool {
+        self.remembers || self.ever(|settings| settings.grouping.is_some())
+    }
+
+    /// The key under which the queue keeps this message in order, and whether priorities may reorder it. `None` if that
+    /// changes during the run.
+    pub(crate) fn order_of(&self, id: MessageId) -> Option<(u64, bool)> {
+        let is_by = |header| !self.ever(|settings| settings.grouping.map(|(by, _)| by) != header);
+        is_by(None)
+            .then_some((0, self.has_priorities))
+            .or_else(|| is_by(Some(KEYS[0])).then(|| (group_keys(id)[0], false)))
+    }
+
+    /// Whether one queue keeps strict order for the whole run.
+    pub(crate) fn is_strict(&self) -> bool {
+        !self.may_end() && !self.ever(|settings| settings.grouping != Some((KEYS[0], 1)))
     }
 
     /// Whether the queue ever has such settings.
@@ -136,8 +177,12 @@ impl QueuePlan {
         if self.has_single_consumer {
             arguments.insert("x-single-active-consumer", Value::Bool(true));
         }
-        if self.deduplicates {
+        if self.deduplicates || self.remembers {
             arguments.insert("x-message-deduplication", Value::Bool(true));
+        }
+        if self.remembers {
+            arguments.insert("x-cache-ttl", Value::I64(1 << 40));
+            arguments.insert("x-deduplication-header", text(TWINS));
         }
         if let [settings] = &self.settings[..] {
             for (key, value) in settings.definition() {
@@ -171,6 +216,7 @@ impl Settings {
             retry: sometimes(random, 2, &["all", "failed", "returned"]).filter(|_| is_quorum),
             dead_letters,
             at_least_once,
+            grouping: None,
         }
     }
 
@@ -201,6 +247,8 @@ impl Settings {
             ("dead-letter-exchange", json!(exchange)),
             ("dead-letter-routing-key", json!(key)),
             ("dead-letter-strategy", json!(self.at_least_once.then_some("at-least-once"))),
+            ("message-group-by", json!(self.grouping.map(|(by, _)| format!("header:{by}")))),
+            ("message-group-concurrency", json!(self.grouping.map(|(_, concurrency)| concurrency))),
         ];
         definition.extend(self.limit.map(|(key, limit)| (key, json!(limit))));
         definition.retain(|(_, value)| !value.is_null());

@@ -5,6 +5,7 @@
 //! - The audit queue gets every delayed message, and as many dead letters as the queues have made.
 //! - A message leaves its last queue by an [`Exit`] that the settings and the clients' actions allow for this message.
 //! - No more messages need an exit than the queue has counted for it. So a purge excuses only as many as it removed.
+//! - Of two [twins](twin), a queue that remembers keys delivers one at most, and drops one at most.
 //!
 //! The queues' counters only ever narrow what the clients' view allows.
 
@@ -125,6 +126,11 @@ pub(crate) struct Ledger {
     groups: BTreeMap<GroupId, Group>,
 }
 
+/// The message that has the same key for de-duplication, if it is published. Its publisher sends it right before or after.
+pub(crate) fn twin(id: MessageId) -> MessageId {
+    MessageId { number: id.number ^ 1, ..id }
+}
+
 impl Ledger {
     pub(crate) fn new(plans: Vec<QueuePlan>, clock_error_ms: u64) -> Self {
         Self { histories: plans.iter().map(|_| History::default()).collect(), plans, clock_error_ms, ..Self::default() }
@@ -150,6 +156,12 @@ impl Ledger {
         let (seen_ms, clock_error_ms) = (self.now_ms, self.clock_error_ms);
         let death = death.and_then(|(from, reason)| Some((from, REASONS.into_iter().find(|known| *known == reason)?)));
         let may_be_copy = self.may_have_copies(id, deaths + usize::from(!is_audit), seen_ms);
+        let is_first = deaths == 0 && !is_audit && self.plans[queue].remembers && !self.plans[queue].may_end();
+        if is_first
+            && self.messages.get(&twin(id)).and_then(|twin| twin.stays.get(&0)).is_some_and(|stay| stay.is_delivered)
+        {
+            return Err(format!("{id:?} is delivered, although its twin was"));
+        }
         let message = self.messages.get_mut(&id).expect("it was published");
         if seen_ms + clock_error_ms < message.published_ms + message.delay_ms.unwrap_or(0) {
             return Err(format!("{id:?} has arrived before the end of its delay"));
@@ -279,7 +291,7 @@ impl Ledger {
                 message.stays.entry(0).or_insert_with(|| Stay { queue: id.queue, ..Stay::default() });
             }
         }
-        let mut coverage = Coverage::default();
+        let (mut coverage, mut duplicates) = (Coverage::default(), BTreeSet::new());
         let mut gone: BTreeMap<usize, BTreeMap<BTreeSet<Exit>, Vec<MessageId>>> = BTreeMap::new();
         for (id, message) in self.messages.iter().filter(|(_, message)| !message.has_forked) {
             for (&deaths, stay) in &message.stays {
@@ -300,7 +312,11 @@ impl Ledger {
                 && (message.is_confirmed || deaths > 0)
                 && last.queue < self.plans.len()
             {
-                let exits = self.exits(message, last);
+                let exits = self.exits(*id, last);
+                let is_duplicate = self.plans[last.queue].remembers && exits.iter().eq(&[Exit::Duplicate]);
+                if is_duplicate && !duplicates.insert(twin(*id).min(*id)) {
+                    return Err(format!("{id:?} and its twin are both gone as duplicates"));
+                }
                 let first = exits.first().ok_or_else(|| format!("{id:?} is gone without a reason: {message:?}"))?;
                 coverage[*first as usize] += u64::from(exits.len() == 1);
                 gone.entry(last.queue).or_default().entry(exits).or_default().push(*id);
@@ -336,8 +352,8 @@ impl Ledger {
     }
 
     /// The ways in which a message may have left its last queue, or not have entered it.
-    fn exits(&self, message: &Message, stay: &Stay) -> BTreeSet<Exit> {
-        let (plan, history) = (&self.plans[stay.queue], &self.histories[stay.queue]);
+    fn exits(&self, id: MessageId, stay: &Stay) -> BTreeSet<Exit> {
+        let (message, plan, history) = (&self.messages[&id], &self.plans[stay.queue], &self.histories[stay.queue]);
         let drops = |settings: &Settings| {
             !matches!(settings.dead_letters, DeadLetters::To(_))
                 && REASONS.iter().any(|reason| self.may_die(message, stay, settings, reason, self.now_ms))
@@ -352,14 +368,18 @@ impl Ledger {
             |settings: &Settings| settings.dead_letters == DeadLetters::To(stay.queue) && !settings.at_least_once;
         let deaths = message.stays.values().rev().filter_map(|stay| stay.death);
         let is_cycle = deaths.take_while(|(_, reason)| *reason != "rejected").any(|(from, _)| from == stay.queue);
+        let may_be_repeat = match plan.remembers {
+            true => stay.death.is_none() && self.messages.get(&twin(id)).is_some_and(|twin| !twin.is_void),
+            false => plan.deduplicates && message.has_key,
+        };
         // A classic queue may deliver a publish that is then lost with its leader, and a duplicate for the next one.
-        let is_taken_in = stay.is_delivered && plan.kind != Kind::Classic;
+        let is_taken_in = stay.is_delivered && (plan.kind != Kind::Classic || plan.remembers);
         let exits = [
             (Exit::Acknowledged, stay.is_acknowledged),
             (Exit::Dropped, plan.ever(drops)),
             (Exit::Purged, !stay.is_committed && (history.open_purges > 0 || history.purged_ms >= since_ms)),
             (Exit::Deleted, history.ended_ms >= since_ms && (is_deleted || plan.ends_by_itself())),
-            (Exit::Duplicate, plan.deduplicates && message.has_key && !is_taken_in),
+            (Exit::Duplicate, may_be_repeat && !is_taken_in),
             (Exit::NodeLost, is_lost(stay.queue) || source.is_some_and(is_lost)),
             (Exit::Refused, plan.ever(Settings::refuses) && source.is_some_and(|from| self.plans[from].ever(gives_up))),
             (Exit::NoRoute, is_outside && plan.may_end() && history.unbound_ms >= since_ms),

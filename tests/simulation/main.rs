@@ -153,6 +153,7 @@ fn random_seeds_violate_no_invariant() {
         sum.letters,
         sum.transfers,
         sum.drains,
+        sum.successors,
         sum.early,
         sum.handovers,
         sum.reads,

@@ -6,7 +6,7 @@ use warren_cluster::NodeId;
 use warren_cluster::log::Write;
 use warren_cluster::log::bodies::Change;
 use warren_cluster::machine::Meta;
-use warren_codec::amqp091::Method;
+use warren_codec::amqp091::{Method, Value};
 use warren_directory::directory::Inbound;
 use warren_machines::base::AnyMachine;
 use warren_machines::metadata::{self, GROUP};
@@ -201,9 +201,15 @@ pub(crate) enum Mutation {
     NeverDefersAcks,
     /// A leader's request to follow its clients has no effect.
     NeverFollows,
+    /// A message group in strict order lets a second message go.
+    ReleasesSuccessor,
+    /// A queue forgets de-duplication keys before their time.
+    ForgetsKeys,
+    /// A queue takes messages for repeats that have another key.
+    ConfusesKeys,
 }
 
-pub(crate) const ALL: [Mutation; 90] = [
+pub(crate) const ALL: [Mutation; 93] = [
     Mutation::NeverSyncs,
     Mutation::ForgetsVote,
     Mutation::ForgetsTail,
@@ -294,7 +300,18 @@ pub(crate) const ALL: [Mutation; 90] = [
     Mutation::ForgetsDeferred,
     Mutation::NeverDefersAcks,
     Mutation::NeverFollows,
+    Mutation::ReleasesSuccessor,
+    Mutation::ForgetsKeys,
+    Mutation::ConfusesKeys,
 ];
+
+/// A queue's declaration with another value of an argument that it has.
+fn with_argument(method: &Method, name: &str, value: Value) -> Option<Method> {
+    let mut method = method.clone();
+    let Method::QueueDeclare { arguments, .. } = &mut method else { return None };
+    arguments.0.iter_mut().find(|(known, _)| known.as_str() == name)?.1 = value;
+    Some(method)
+}
 
 impl Mutation {
     /// Where the search for a seed that catches this mutation begins. For those that few seeds catch, it is a seed that
@@ -360,6 +377,9 @@ impl Mutation {
                 | Self::DropsDeadLetters
                 | Self::EndsWithDeadLetters
                 | Self::JoinsEarly
+                | Self::ReleasesSuccessor
+                | Self::ForgetsKeys
+                | Self::ConfusesKeys
         )
     }
 
@@ -375,6 +395,11 @@ impl Mutation {
             (Self::CommitsRollback, Method::TxRollback {}) => Method::TxCommit {},
             (Self::IgnoresConditions, Method::QueueDelete { queue, .. }) => {
                 Method::QueueDelete { queue: queue.clone(), if_unused: false, if_empty: false, no_wait: false }
+            }
+            (Self::ReleasesSuccessor, _) => with_argument(method, "x-message-group-concurrency", Value::I64(2))?,
+            (Self::ForgetsKeys, _) => with_argument(method, "x-cache-ttl", Value::I64(1))?,
+            (Self::ConfusesKeys, _) => {
+                with_argument(method, "x-deduplication-header", crate::features::KEYS[0].into())?
             }
             _ => return None,
         })

@@ -19,6 +19,8 @@ pub(crate) struct Summary {
     /// Deliveries to AMQP 1.0 clients, and their drains that were answered.
     pub(crate) transfers: u64,
     pub(crate) drains: u64,
+    /// Deliveries in strict order that have followed another message of their message group.
+    pub(crate) successors: u64,
     /// The number of process crashes.
     pub(crate) crashes: u64,
     /// Replicas that panicked and restarted.
@@ -105,6 +107,7 @@ impl Summary {
         self.expelled += other.expelled;
         self.routing.include(&other.routing);
         self.devices.include(other.devices);
+        self.successors += other.successors;
         self.features.iter_mut().zip(other.features).for_each(|(sum, count)| *sum += count);
     }
 }

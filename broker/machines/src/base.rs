@@ -33,9 +33,10 @@ mod machine;
 pub(crate) mod modified;
 mod parked;
 mod received_origins;
+mod recent_keys;
 mod rules;
 pub(crate) mod sessions;
-mod slab;
+pub(crate) mod slab;
 pub mod snapshot;
 mod stats;
 
@@ -62,10 +63,11 @@ pub use self::machine::{AnyMachine, MessageMachine};
 pub use self::modified::Modified;
 pub use self::parked::Parked;
 pub(crate) use self::received_origins::ReceivedOrigins;
+use self::recent_keys::RecentKeys;
 pub use self::rules::{Arrival, Holder, Rules};
 use self::slab::Slab;
 pub use self::stats::{Cached, ConsumerRow, Details, LocalTotals, Stats, Totals};
-pub use crate::queue_settings::{Arguments, DelayedRetry, Kind, Overflow};
+pub use crate::queue_settings::{Arguments, DelayedRetry, Grouping, Kind, Overflow};
 
 /// How many ended sessions the machine remembers. It ignores batches of these sessions that arrive late; otherwise such
 /// a batch would create the session again.
@@ -120,7 +122,7 @@ impl Config {
     /// Whether the outcome of a publish depends on the ready messages, because of a length limit or deduplication. If
     /// so, all expired messages must be removed first.
     pub(crate) fn depends_on_ready(&self) -> bool {
-        self.settings.len_max.is_some() || self.settings.bytes_max.is_some() || self.settings.deduplicates
+        self.settings.len_max.is_some() || self.settings.bytes_max.is_some() || self.settings.has_unique_keys()
     }
 
     fn active_consumers(&self) -> ActiveConsumers {
@@ -274,6 +276,7 @@ pub struct Base {
     ended_with_node: BTreeMap<u64, SessionId>,
     pub(crate) dead_letters: DeadLetters,
     pub(crate) received_origins: ReceivedOrigins,
+    pub(crate) recent_keys: RecentKeys,
     /// The term of the last entry; 0 before the first one.
     pub term: u64,
     /// The time of the entry that is being applied, in milliseconds since 1970.
@@ -308,6 +311,7 @@ impl Base {
             ended_with_node: BTreeMap::new(),
             dead_letters: DeadLetters::new(),
             received_origins: ReceivedOrigins::default(),
+            recent_keys: RecentKeys::default(),
             term: 0,
             now_ms: 0,
             version: version::FIRST,
@@ -327,8 +331,17 @@ impl Base {
         self.live_entries.open(meta.index);
         let has_new_leader = self.term > 0 && self.term != meta.term;
         (self.now_ms, self.term) = (meta.time_ms, meta.term);
-        self.version = self.version.max(meta.version);
+        self.require_version(meta.version);
+        if !self.recent_keys.is_empty() {
+            self.recent_keys.expire(meta.time_ms);
+        }
         has_new_leader
+    }
+
+    /// Notes that the cluster uses at least this format version. A command can show that before the entries do, if its sender
+    /// has heard of the switch before the leader.
+    fn require_version(&mut self, version: u16) {
+        self.version = self.version.max(version);
     }
 
     /// The version and the time of the last applied entry.

@@ -33,8 +33,7 @@ pub use self::change::{
     SetPermissions, SetTopicPermission, VhostDefaults,
 };
 pub use self::checks::{
-    check_exchange_declare, check_exchange_name, check_new_queue, check_queue_declare, check_queue_name,
-    check_server_named, fill_in_type,
+    check_exchange_declare, check_exchange_name, check_new_queue, check_queue_name, check_server_named, fill_in_type,
 };
 pub use self::codec::table as serde_table;
 pub use self::edit::predeclared;

@@ -13,11 +13,11 @@
 //!
 //! Invariants, after every command:
 //! - A message is in exactly one state: ready, delayed (a retry that waits), unacked, dead letter, or removed.
-//! - While a consumer has credit, no message is ready. No ready message has expired, and the ready messages do not
+//! - While a consumer has credit, no message is ready, other than those that their message groups hold up. No ready message has expired, and the ready messages do not
 //!   exceed the queue's limits. There are two exceptions, during which no message is delivered: a handover, and very
 //!   many messages that have expired at once, which are removed in steps.
 //! - Within a priority, messages that were never delivered have higher numbers than those that were, unless the
-//!   latter come from a backup, or their publishes were lost with a leader.
+//!   latter come from a backup, or their publishes were lost with a leader. With message groups, that holds within each.
 
 mod attribute_index;
 mod backup;
@@ -26,6 +26,7 @@ mod delayed;
 mod disposal;
 mod handover;
 mod loss;
+mod message_groups;
 mod messages;
 mod preview;
 mod ready;
@@ -43,6 +44,7 @@ use warren_proto::record::{Command, Outcome, SessionId};
 use self::attribute_index::AttributeIndex;
 use self::delayed::DelayedMessages;
 use self::handover::Handover;
+pub use self::message_groups::{ListedMessageGroup, MessageGroupList};
 pub use self::preview::{Early, Preview};
 use self::ready::{Message, Ready};
 use crate::base::backup::BackupReader;
@@ -165,6 +167,8 @@ pub struct QueueMachine {
 
 impl Rules for QueueMachine {
     fn on(base: Base) -> Self {
+        let mut attribute_index = AttributeIndex::default();
+        attribute_index.set_grouping(base.config.settings.grouping.as_deref());
         Self {
             ready: Ready::new(base.config.default_priority()),
             base,
@@ -172,7 +176,7 @@ impl Rules for QueueMachine {
             unacked_bytes: 0,
             delayed: DelayedMessages::default(),
             receivers: Receivers::default(),
-            attribute_index: AttributeIndex::default(),
+            attribute_index,
             last_used_ms: 0,
             lease: queue::Lease::default(),
             doubted_term: 0,
@@ -222,6 +226,8 @@ impl Rules for QueueMachine {
         assert!(stored == 0 || self.base.live_entries.len() > 0, "a message keeps its entry in the log");
         assert!(self.base.live_entries.len() <= stored + self.unacked.len(), "each live entry holds a message");
         assert!(!self.unacked.is_empty() || self.unacked_bytes == 0, "only unacked messages count as unacked bytes");
+        let members = self.message_groups().map_or(0, |groups| groups.members_len());
+        assert!(members <= stored + self.unacked.len(), "only messages of the queue are in message groups");
         if self.ready.is_empty() {
             assert_eq!(self.ready.bytes(), 0, "only ready messages count as ready bytes");
             assert_eq!(self.attribute_index.ready_size(), 0, "only ready messages count towards a length limit");
@@ -239,7 +245,10 @@ impl Rules for QueueMachine {
         let message = message.map(|(due_ms, _)| due_ms.max(self.base.now_ms + 1));
         let timed_out = (self.next_timeout_ms > 0).then_some(self.next_timeout_ms.max(self.base.now_ms + 1));
         let delay_ends = self.delayed.first_due();
-        [message, timed_out, self.next_idle_check(), delay_ends].into_iter().flatten().min()
+        [message, timed_out, self.next_idle_check(), delay_ends, self.base.recent_keys.next_end_ms()]
+            .into_iter()
+            .flatten()
+            .min()
     }
 
     fn catch_up(&mut self) {
@@ -255,8 +264,9 @@ impl Rules for QueueMachine {
             && (config.depends_on_ready() || reads_messages())
     }
 
+    /// Message groups take a backlog's messages from many entries in turn, and each is read from the disk as a whole.
     fn entry_bytes_max(&self) -> usize {
-        1 << 20
+        if self.message_groups().is_some() { 128 << 10 } else { 1 << 20 }
     }
 
     #[inline]
@@ -268,6 +278,28 @@ impl Rules for QueueMachine {
         if !self.base.restore_dead_letter(message.log_ref, state) {
             self.take_back(message, state);
         }
+        true
+    }
+
+    /// The request is the key of a message group to purge. The answer has one byte: whether the call must be repeated.
+    fn call(
+        &mut self,
+        (slot, seq): (Option<u32>, u64),
+        request: &[u8],
+        _: Option<&Arrival<'_>>,
+        out: &mut Vec<Effect>,
+    ) -> Option<bool> {
+        // A salvage cannot tell which messages were ready.
+        if self.base.salvage_since.is_none() {
+            self.purge_message_group(str::from_utf8(request).ok()?);
+        }
+        self.answer_call(slot?, seq, request, out).then_some(true)
+    }
+
+    fn answer_call(&self, slot: u32, seq: u64, request: &[u8], out: &mut Vec<Effect>) -> bool {
+        let Ok(key) = str::from_utf8(request) else { return false };
+        let has_more = self.waiting_with(key).next().is_some();
+        self.base.reply(slot, seq, ReplyKind::Answer(vec![u8::from(has_more)].into()), out);
         true
     }
 
@@ -310,7 +342,9 @@ impl Rules for QueueMachine {
             }
             Command::Purge => self.base.reply(slot, seq, ReplyKind::Purged(queue::Purged { count: 0 }), out),
             Command::Room(size) => {
-                let is_full = self.base.config.settings.refuses_when_full() && self.exceeds_limit(*size, None);
+                let is_full = self.base.config.settings.refuses_when_full()
+                    && !self.would_deliver(None)
+                    && self.exceeds_limit(*size, None);
                 self.base.reply(slot, seq, ReplyKind::Room(queue::Room { is_full }), out);
             }
             _ => return false,
@@ -337,7 +371,9 @@ impl Rules for QueueMachine {
         self.deliver_ready(out);
         self.expire();
         self.enforce_limits();
-        self.base.report_credits(self.ready.len() as u64, out);
+        if self.base.consumers.has_credit_reports() {
+            self.base.report_credits(self.backlog(), self.has_next(), out);
+        }
     }
 
     /// With `x-expires`, each use is a change.
@@ -348,6 +384,7 @@ impl Rules for QueueMachine {
     fn reconfigure(&mut self, config: &Config) {
         // What has expired goes where the old settings say.
         self.expire_all();
+        self.attribute_index.set_grouping(config.settings.grouping.as_deref());
         let Arguments { bytes_max, expires_ms, .. } = self.base.config.settings;
         if bytes_max.is_some() != config.settings.bytes_max.is_some() {
             self.recount_sizes(bytes_max.is_none());
@@ -432,6 +469,7 @@ impl Rules for QueueMachine {
             ready: self.ready.len() as u64,
             unacked: self.unacked.len() as u64,
             delayed: self.delayed.len() as u64,
+            message_groups: self.message_groups().map_or(0, |groups| groups.len() as u64),
             ready_bytes: self.ready.bytes(),
             unacked_bytes: self.unacked_bytes,
             ..Stats::default()
@@ -441,6 +479,10 @@ impl Rules for QueueMachine {
     #[inline]
     fn backlog(&self) -> u64 {
         self.ready.len() as u64
+    }
+
+    fn is_held_up(&self) -> bool {
+        !self.ready.is_empty() && !self.has_next()
     }
 
     fn log_refs(&self) -> Box<dyn Iterator<Item = LogRef> + '_> {
@@ -460,11 +502,7 @@ impl Rules for QueueMachine {
         });
         let unacked = self.stored_unacked().filter(|(number, _)| *number >= from);
         let unacked = unacked.map(|(number, unacked)| {
-            let tag = match unacked.consumer {
-                Unacked::GET => String::new(),
-                slot => self.base.consumers.get(slot).attach.tag.clone(),
-            };
-            (number, unacked.log_ref, MessageState::Unacked(tag), unacked.acquired)
+            (number, unacked.log_ref, MessageState::Unacked(self.consumer_tag(unacked.consumer)), unacked.acquired)
         });
         let delayed = self.delayed.iter().filter(|(number, _)| *number >= from);
         let delayed = delayed.map(|(number, delayed)| {
@@ -517,6 +555,11 @@ impl Rules for QueueMachine {
             + self.receivers.0.len() * size_of::<Receiver>()
     }
 
+    /// The question is how many message groups to list, and the answer a [`MessageGroupList`].
+    fn query(&self, question: &str) -> Option<String> {
+        serde_json::to_string(&self.list_message_groups(question.parse().ok()?)).ok()
+    }
+
     fn remove_lost(&mut self, is_lost: &dyn Fn(LogRef) -> bool, out: &mut Vec<Effect>) {
         self.drop_lost(is_lost, out);
     }
@@ -542,7 +585,7 @@ impl Rules for QueueMachine {
 
     fn check_restored(&self) -> Result<(), Error> {
         let Some(handover) = &self.handover else {
-            let is_stuck = self.base.consumers.any_credit() && !self.ready.is_empty() && !self.has_expired_left();
+            let is_stuck = self.base.consumers.any_credit() && self.has_next() && !self.has_expired_left();
             return ensure(!is_stuck, "ready messages");
         };
         ensure(handover.awaited.iter().all(|session| self.base.session_slots.contains_key(session)), "handover")?;

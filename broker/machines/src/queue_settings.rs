@@ -4,6 +4,8 @@
 //! as JSON, so the names of its fields and variants must not change.
 
 use serde::{Deserialize, Serialize};
+use warren_model::message::deduplication::KeyCache;
+use warren_model::message::group_key::GroupBy;
 use warren_model::name::{ExchangeName, RoutingKey};
 pub use warren_model::queue_type::Kind;
 
@@ -41,8 +43,14 @@ pub struct Arguments {
     pub disconnected_timeout_ms: Option<u64>,
     /// How long requeued messages are delayed; `None`: not at all.
     pub delayed_retry: Option<DelayedRetry>,
-    /// Whether a message is dropped if one with the same `x-deduplication-header` is already in the queue.
+    /// Whether repeated messages are dropped. Without `key_cache`, a message is a repeat while one with the same
+    /// `x-deduplication-header` is in the queue.
     pub deduplicates: bool,
+    /// With it, a message is a repeat for a time after the first, even if that has left the queue.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub key_cache: Option<Box<KeyCache>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub grouping: Option<Box<Grouping>>,
     /// How long a stream keeps a message at least.
     pub age_max_ms: Option<u64>,
     /// The size at which a stream starts a new segment; `None`: the default.
@@ -57,6 +65,20 @@ impl Arguments {
     pub fn is_at_least_once(&self) -> bool {
         self.dead_letter_strategy == DeadLetterStrategy::AtLeastOnce && self.overflow == Overflow::RejectPublish
     }
+
+    /// Whether no two messages in the queue may have the same de-duplication key.
+    #[inline]
+    pub fn has_unique_keys(&self) -> bool {
+        self.deduplicates && self.key_cache.is_none()
+    }
+}
+
+/// How a queue forms message groups.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Grouping {
+    pub by: GroupBy,
+    /// How many messages of one message group may be unsettled at once; 0: any number.
+    pub concurrency: u32,
 }
 
 /// What the queue does when it exceeds a length limit (`x-overflow`).
@@ -122,6 +144,11 @@ mod tests {
             STORED,
             r#"{"dead_letter_strategy": "AtMostOnce", "overflow": "DropHead", "leader_locator": "ClientLocal"}"#,
             r#"{"overflow": "RejectPublishDlx"}"#,
+            r#"{"key_cache": {"ttl_ms": 1, "len_max": 2, "header": "h"}, "grouping": {"by": {"Header": "h"}, "concurrency": 3}}"#,
+            r#"{"grouping": {"by": "RoutingKey", "concurrency": 0}}"#,
+            r#"{"grouping": {"by": "CorrelationId", "concurrency": 0}}"#,
+            r#"{"grouping": {"by": "UserId", "concurrency": 0}}"#,
+            r#"{"grouping": {"by": "GroupId", "concurrency": 0}}"#,
         ] {
             let settings: Arguments = serde_json::from_str(text).expect("valid settings");
             let written = serde_json::to_value(settings).expect("JSON");

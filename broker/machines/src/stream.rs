@@ -58,7 +58,7 @@ impl Rules for StreamMachine {
     }
 
     fn next_deadline(&self) -> Option<u64> {
-        self.stream.first_due(&self.base.config)
+        self.stream.first_due(&self.base.config).into_iter().chain(self.base.recent_keys.next_end_ms()).min()
     }
 
     fn publish(&mut self, _: u32, Arrival { log_ref, stored, .. }: &Arrival<'_>, _: &mut Vec<Effect>) -> bool {

@@ -23,8 +23,9 @@ pub use self::topic::Topic;
 pub use self::weighted_targets::{Rank, WeightedTargets};
 pub use self::work::{TURN_STEPS_MAX, Work};
 use crate::message::DELAY;
+use crate::message::deduplication::{self, KeyCache};
 use crate::name::ExchangeName;
-use crate::types::{Table, Value};
+use crate::types::{Table, Value, term};
 
 mod direct;
 mod erlang_hash;
@@ -35,7 +36,6 @@ mod jms_topic;
 pub mod patterns;
 mod selector;
 mod targets;
-pub mod term;
 mod topic;
 mod weighted_targets;
 mod work;
@@ -60,10 +60,12 @@ pub enum Kind {
     Delayed,
     /// Routes like fanout, but only what its [`HopFilter`] admits. Federation links declare it at their upstreams.
     FederationUpstream,
+    /// Routes like fanout, and its queues drop repeated messages: see [`Kind::key_cache`].
+    Deduplication,
 }
 
 impl Kind {
-    pub const ALL: [Self; 12] = [
+    pub const ALL: [Self; 13] = [
         Self::Direct,
         Self::Fanout,
         Self::Topic,
@@ -76,6 +78,7 @@ impl Kind {
         Self::JmsTopic,
         Self::Delayed,
         Self::FederationUpstream,
+        Self::Deduplication,
     ];
 
     /// The type's name in declarations and listings.
@@ -93,6 +96,7 @@ impl Kind {
             Self::JmsTopic => "x-jms-topic",
             Self::Delayed => "x-delayed-message",
             Self::FederationUpstream => "x-federation-upstream",
+            Self::Deduplication => "x-message-deduplication",
         }
     }
 
@@ -111,6 +115,12 @@ impl Kind {
         let named = arguments.get(DELAYED_TYPE).and_then(Value::as_str);
         let named = named.and_then(|name| name.parse().ok());
         named.filter(|kind| *kind != Self::Delayed).unwrap_or(Self::Direct)
+    }
+
+    /// How the queues that an exchange with these arguments routes to remember keys; `None` if it does not de-duplicate.
+    pub fn key_cache(self, arguments: &Table) -> Option<KeyCache> {
+        let is_enabled = arguments.get(deduplication::ENABLED) == Some(&Value::Bool(true));
+        (is_enabled || self.matching(arguments) == Self::Deduplication).then(|| KeyCache::read(arguments))
     }
 }
 
@@ -237,7 +247,7 @@ impl Matcher {
     pub fn new(kind: Kind, arguments: &Table) -> Self {
         match kind.matching(arguments) {
             Kind::Direct | Kind::Delayed => Self::Direct(Direct::default()),
-            Kind::Fanout | Kind::RecentHistory => Self::Fanout(Targets::default()),
+            Kind::Fanout | Kind::RecentHistory | Kind::Deduplication => Self::Fanout(Targets::default()),
             Kind::Topic => Self::Topic(Topic::default()),
             Kind::Headers => Self::Headers(Headers::default()),
             Kind::ConsistentHash => Self::ConsistentHash(ConsistentHash::new(arguments)),
@@ -337,6 +347,7 @@ pub fn validate_arguments(kind: Kind, arguments: &Table) -> Result<(), InvalidAr
         | Kind::ModulusHash
         | Kind::Random
         | Kind::LocalRandom
+        | Kind::Deduplication
         | Kind::JmsTopic => Ok(()),
         Kind::RecentHistory => match arguments.get(HISTORY_LEN) {
             None => Ok(()),
@@ -377,6 +388,7 @@ pub fn validate_binding(kind: Kind, routing_key: &str, arguments: &Table) -> Res
         | Kind::Random
         | Kind::RecentHistory
         | Kind::Delayed
+        | Kind::Deduplication
         | Kind::FederationUpstream => Ok(()),
         Kind::LocalRandom if routing_key.is_empty() => Ok(()),
         Kind::LocalRandom => Err(InvalidBinding(format!("Non empty binding '{routing_key}' key not permitted"))),

@@ -5,20 +5,22 @@
 
 use std::borrow::Cow;
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use prost::Message as _;
-use sha2::{Digest as _, Sha256};
 use warren_proto::queue::{Annotations, BridgeNote};
 use warren_proto::record::{self, Origin, Stored, put_short_string};
 
 use self::annotations::DeliveryAnnotation;
+pub use self::deduplication::{deduplication_key, may_have_deduplication_key};
 use crate::types::properties::with_replaced;
 use crate::types::short_str::LEN_MAX;
 use crate::types::{Properties, PropertySummary, Table, Value, encoding, with_headers};
 
 pub mod annotations;
 pub mod content;
+pub mod deduplication;
 pub mod format;
+pub mod group_key;
 pub mod interceptors;
 
 /// The header with a message's delay in milliseconds, for delayed exchanges.
@@ -41,7 +43,7 @@ pub struct Message<'a> {
 }
 
 impl<'a> Message<'a> {
-    /// Reads a publish payload. Leaves out what a shovel or federation link has said to this one queue, so that it does
+    /// Reads a publish payload. Leaves out what a bridge or an exchange has said to this one queue, so that it does
     /// not follow the message to the next.
     #[inline]
     pub fn read(payload: &'a [u8]) -> record::Result<Self> {
@@ -51,7 +53,8 @@ impl<'a> Message<'a> {
             [] => Annotations::default(),
             encoded => Annotations::decode(encoded).map_err(|_| record::Error::Invalid("annotation"))?,
         };
-        if annotations.note.take().is_some() && annotations == Annotations::default() {
+        let has_notes = annotations.note.take().is_some() | annotations.deduplication.take().is_some();
+        if has_notes && annotations == Annotations::default() {
             stored.annotations = &[];
         }
         Ok(Self { stored, annotations, sent_ms: None })
@@ -288,37 +291,9 @@ pub(crate) fn copies(properties: &Bytes, headers: &Bytes) -> Result<Option<Copie
     Ok(Some(Copies { routing_keys, bcc, properties }))
 }
 
-/// The header with the deduplication key, for queues that deduplicate.
-const DEDUPLICATION: &str = "x-deduplication-header";
-
-/// Whether the properties might contain a deduplication key. Cheap, but can be true for properties without one.
-pub fn may_have_deduplication_key(properties: &[u8]) -> bool {
-    may_have(properties, DEDUPLICATION)
-}
-
 #[inline]
 fn may_have(properties: &[u8], header: &str) -> bool {
     properties.windows(header.len()).any(|window| window == header.as_bytes())
-}
-
-/// A digest of the deduplication key in a publish payload; 0 if it has none. The same in every build. Equal numbers
-/// have the same digest, whatever their integer type.
-pub fn deduplication_key(payload: &[u8]) -> u128 {
-    let Some(value) = Message::read(payload).ok().and_then(|message| message.header(DEDUPLICATION)) else {
-        return 0;
-    };
-    let digest = match (value.as_i64(), value.as_str()) {
-        (Some(number), _) => Sha256::new_with_prefix("number").chain_update(number.to_le_bytes()),
-        (None, Some(text)) => Sha256::new_with_prefix("text").chain_update(text),
-        (None, None) => {
-            let mut encoded = BytesMut::new();
-            value.encode(&mut encoded);
-            Sha256::new_with_prefix("other").chain_update(encoded)
-        }
-    };
-    let digest: [u8; 32] = digest.finalize().into();
-    let (half, _) = digest.split_at(16);
-    u128::from_le_bytes(half.try_into().expect("sixteen bytes")).max(1)
 }
 
 /// The timestamp property of the message in a publish payload.

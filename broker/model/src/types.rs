@@ -17,6 +17,7 @@ mod json;
 pub mod properties;
 pub mod short_str;
 pub mod table;
+pub mod term;
 
 pub use json::from_json;
 pub use properties::{Properties, PropertySummary, peek_properties, with_headers, with_reply_to};

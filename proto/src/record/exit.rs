@@ -18,7 +18,7 @@ pub enum Exit {
     Purged,
     /// The queue was deleted.
     Deleted,
-    /// The queue held another message with the same deduplication header.
+    /// The queue held another message with the same deduplication header, or remembered one.
     Duplicate,
     /// It became a dead letter, and its targets have it.
     DeadLettered,

@@ -56,6 +56,20 @@ export default {
     await page.getByText("The dead letters were discarded.").waitFor();
   },
 
+  async "the largest message groups are listed"(stage) {
+    const vhost = await stage.vhost();
+    const channel = await stage.channel(vhost);
+    await channel.assertQueue("accounts", { arguments: { "x-message-group-by": "header:account" } });
+    for (const account of ["<b>ann", "<b>ann", "<b>ann", ""]) channel.sendToQueue("accounts", Buffer.from("x"), { headers: { account } });
+    await channel.waitForConfirms();
+    await channel.consume("accounts", () => {}, { consumerTag: "slow" });
+    const page = await stage.open({ at: `#/queues/${encodeURIComponent(vhost)}/accounts` });
+    const cells = page.getByRole("table", { name: "The largest message groups" }).locator("tbody td:not(:nth-child(4))");
+    await until(async () => (await cells.allInnerTexts()).join() === "<b>ann,2,1,slow,(no key),0,1,slow", "both message groups");
+    await page.getByText("Message groups (2)").waitFor();
+    await stage.accessible(page, "the message groups");
+  },
+
   async "without a leader, counts are marked or unknown"(stage) {
     const vhost = await stage.vhost();
     const channel = await stage.channel(vhost);

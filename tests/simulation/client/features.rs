@@ -7,8 +7,10 @@ use warren_codec::amqp091::{Header, Method, Properties, Table, Value, put_conten
 
 use super::{Client, Phase, short, text};
 use crate::checker::{Checker, MessageId, body, name};
-use crate::features::{AUDIT, DELAYED, Deletion, Kind, declare_audit, queue_index, queue_name, sometimes};
-use crate::ledger::Message;
+use crate::features::{
+    AUDIT, DELAYED, Deletion, KEYS, Kind, TWINS, declare_audit, group_keys, queue_index, queue_name, sometimes,
+};
+use crate::ledger::{Message, twin};
 use crate::options::Options;
 use crate::random::Random;
 
@@ -36,8 +38,8 @@ pub(super) struct State {
     managed: usize,
     /// Set once the consumer is cancelled: when the client reconnects.
     returns_ms: Option<u64>,
-    /// The highest number among first deliveries, by publisher, its connection, and priority.
-    last: BTreeMap<(u64, u64, u8), u64>,
+    /// The highest number among first deliveries, by publisher, its connection, message group, and priority.
+    last: BTreeMap<(u64, u64, u64, u8), u64>,
 }
 
 /// Names a message's stay in one queue, for the rules that hold within any queue.
@@ -167,7 +169,8 @@ impl Client {
         });
         let queue = queue_index(routing_key).filter(|queue| [Role::Audit, Role::Work(*queue)].contains(&role));
         let queue = queue.ok_or_else(|| format!("{role:?} gets {id:?} with the key {routing_key}"))?;
-        if checker.ledger.seen(id, path, queue, role == Role::Audit)? {
+        let may_be_copy = checker.ledger.seen(id, path, queue, role == Role::Audit)?;
+        if may_be_copy {
             checker.forget_deliveries(stay_id(id, deaths), role == Role::Audit);
         } else if role != Role::Audit && checker.ledger.stay(id, deaths).is_committed && !checker.is_doubted(self.id) {
             // A delivery can still reach a consumer that its queue has given up.
@@ -180,16 +183,22 @@ impl Client {
         }
         let (plan, message) = (&options.features[queue], checker.ledger.message(id));
         let is_direct = deaths == 0 && message.delay_ms.is_none();
-        if is_direct && !redelivered {
-            // Only a higher priority lets a later message go first.
-            let key @ (publisher, connection, _) =
-                (id.publisher, message.connection, message.priority * u8::from(plan.has_priorities));
-            if self.features.last.range((publisher, connection, 0)..=key).any(|(_, last)| *last > id.number) {
+        if let Some((group, has_priorities)) = plan.order_of(id).filter(|_| is_direct && !redelivered) {
+            // Only a higher priority or another message group lets a later message go first.
+            let key @ (publisher, connection, ..) =
+                (id.publisher, message.connection, group, message.priority * u8::from(has_priorities));
+            if self.features.last.range((publisher, connection, group, 0)..=key).any(|(_, last)| *last > id.number) {
                 return Err(format!("{id:?} came after a later message without a higher priority"));
             }
             self.features.last.insert(key, id.number);
         }
-        let may_be_early = is_direct && plan.kind == Kind::Classic && !message.is_confirmed;
+        let may_be_early = is_direct && plan.kind == Kind::Classic && !message.is_confirmed && !plan.is_strict();
+        if let key @ 1.. = group_keys(id)[0]
+            && plan.is_strict()
+            && !may_be_copy
+        {
+            checker.check_strict_order(self.id, (queue, key), stay_id(id, deaths))?;
+        }
         checker.check_delivery(self.id, stay_id(id, deaths), redelivered, false, may_be_early);
         checker.holds(self.id, id, self.features.held.len(), self.prefetch);
         if plan.has_single_consumer && !plan.may_end() && self.features.returns_ms.is_none() {
@@ -215,7 +224,7 @@ impl Client {
             Role::Manage if !self.draining && random.chance(600) => self.manage(options, random, checker),
             Role::Manage => {}
             Role::Publish => self.publish_burst(options, random, checker),
-            Role::Work(_) => self.work(options, random, checker),
+            Role::Work(queue) => self.work(queue, options, random, checker),
             Role::Audit => {
                 if let Some((delivery_tag, _)) = std::mem::take(&mut self.features.held).pop_last() {
                     self.put(1, &Method::BasicAck { delivery_tag, multiple: true });
@@ -281,11 +290,14 @@ impl Client {
             self.put(1, &Method::BasicPublish { exchange, routing_key, mandatory: true, immediate: false });
             let delay = delay_ms.map(|delay_ms| (short("x-delay"), Value::I64(delay_ms as i64)));
             let key = has_key.then(|| (short("x-deduplication-header"), text("key")));
+            let groups = KEYS.into_iter().zip(group_keys(id)).filter(|(_, key)| *key > 0);
+            let twins = (TWINS, self.id << 32 | id.min(twin(id)).number);
+            let numbers = groups.chain([twins]).map(|(header, key)| (short(header), Value::I64(key as i64)));
             let properties = Properties {
                 delivery_mode: Some(2),
                 priority: Some(priority),
                 expiration: ttl_ms.map(|ttl_ms| short(&ttl_ms.to_string())),
-                headers: Some(delay.into_iter().chain(key).collect()),
+                headers: Some(delay.into_iter().chain(key).chain(numbers).collect()),
                 ..Properties::default()
             };
             put_content(&mut self.out, 1, &properties.to_bytes(), &Bytes::from(body(id, len)), 4_096);
@@ -297,7 +309,7 @@ impl Client {
         }
     }
 
-    fn work(&mut self, options: &Options, random: &mut Random, checker: &mut Checker) {
+    fn work(&mut self, queue: usize, options: &Options, random: &mut Random, checker: &mut Checker) {
         let now_ms = checker.ledger.now_ms;
         if let Some(returns_ms) = self.features.returns_ms {
             if now_ms >= returns_ms {
@@ -327,6 +339,7 @@ impl Client {
             };
             checker.say(|| format!("client {} answers {id:?} with {method:?}", self.id));
             self.put(1, &method);
+            checker.answered((queue, group_keys(id)[0]), stay_id(id, deaths));
             if !is_final {
                 checker.requeued(self.id, stay_id(id, deaths));
             } else if self.features.uses_transactions {

@@ -1,7 +1,7 @@
 //! A run of the [feature workload](crate::features), under random faults or in ordinary life: leaders move, and nodes
 //! drain and restart one at a time.
 
-use warren_cluster::NodeId;
+use warren_cluster::{NodeId, version};
 use warren_machines::base::Bounds;
 use warren_machines::metadata::{ApplyTo, Change, SetPolicy};
 
@@ -17,6 +17,8 @@ use crate::random::Random;
 pub(super) fn run(seed: u64, mutation: Option<Mutation>, verbose: bool) -> Result<Summary, Violation> {
     let (mut options, random) = (Options::draw(seed, None), &mut Random::new(seed, 71));
     options.features = QueuePlan::draw_all(random);
+    let newer = &mut Random::new(seed, 72);
+    options.features.iter_mut().for_each(|plan| plan.draw_newer(newer));
     (options.queues, options.publishers, options.consumers, options.getters) = Default::default();
     (options.stream, options.amqp10, options.subscribers) = Default::default();
     // A forced recovery would excuse every message.
@@ -55,6 +57,9 @@ impl World {
         // Envelopes are not lost either.
         let faults = std::mem::take(&mut self.options.faults);
         self.wait_until("the nodes are ready", |world| world.ready_nodes().len() == world.nodes.len())?;
+        if plans.iter().any(QueuePlan::needs_switch) {
+            self.change(1, Change::RaiseVersion { version: version::LATEST })?;
+        }
         for (at, _) in plans.iter().enumerate().filter(|(_, plan)| plan.settings.len() > 1) {
             self.change(1, self.policy(at, 0))?;
         }

@@ -206,6 +206,7 @@ pub(crate) fn end(machine: &mut impl Rules, out: &mut Vec<Effect>) {
     let kept = &Vec::from_iter(base.dead_letters(0).map(|(_, letter)| letter.log_ref.index));
     base.exits().remove(Leaving::AllBut { count, kept }, Exit::Deleted);
     base.consumers.clear();
+    base.recent_keys = Default::default();
     for slot in base.session_slots.values() {
         base.sessions[*slot].consumers.clear();
     }

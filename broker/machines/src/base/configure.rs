@@ -2,12 +2,13 @@
 //!
 //! The queue starts with the settings from its declaration, which every replica knows. Later settings come through the
 //! log, each with a version. The machine ignores versions that are not newer than the current one, so every new leader
-//! can send the latest settings again.
+//! can send the latest settings again. Those that the first release did not know always come that way, even from arguments.
 //!
 //! New length limits apply at once. A new message TTL or retry delay applies only to messages that are published or
 //! requeued afterwards. If `x-expires` changes, the queue's idle time starts again.
 
 use warren_proto::queue::Configure;
+use warren_proto::version;
 
 use super::{Arguments, Config, Rules};
 
@@ -45,5 +46,8 @@ pub(crate) fn apply(machine: &mut impl Rules, configure: &Configure) {
     };
     machine.reconfigure(&config);
     let base = machine.base_mut();
+    if config.settings.grouping.is_some() {
+        base.require_version(version::MESSAGE_GROUPS);
+    }
     (base.config, base.config_version) = (config, configure.version);
 }

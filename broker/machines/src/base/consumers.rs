@@ -518,7 +518,23 @@ impl Consumers {
     /// of `len` bytes to it. Returns its index in `all` and the consumer, or `None` if no consumer has credit.
     #[inline]
     pub(crate) fn deliver(&mut self, len: u32) -> Option<(u32, &Consumer)> {
-        let slots = &mut self.rotations.iter_mut().find(|rotation| !rotation.slots.is_empty())?.slots;
+        self.deliver_in(self.rotations.iter().position(|rotation| !rotation.slots.is_empty())?, len)
+    }
+
+    /// Makes a mover with credit the first of its rotation, and returns that rotation.
+    pub(crate) fn bring_mover_forward(&mut self) -> Option<usize> {
+        // A mover is one of the consumers that are not counted.
+        let rotations = (self.all.len() > self.len()).then_some(&mut self.rotations)?;
+        rotations.iter_mut().position(|rotation| {
+            let at = rotation.slots.iter().position(|slot| self.all[*slot].attach.is_mover);
+            at.map(|at| rotation.slots.rotate_left(at)).is_some()
+        })
+    }
+
+    /// Like [`Consumers::deliver`], to the first consumer of this rotation.
+    #[inline]
+    pub(crate) fn deliver_in(&mut self, rotation: usize, len: u32) -> Option<(u32, &Consumer)> {
+        let slots = &mut self.rotations[rotation].slots;
         let slot = *slots.front()?;
         let consumer = &mut self.all[slot];
         assert!(consumer.in_rotation && !consumer.cancelled, "only a consumer in its rotation gets messages");

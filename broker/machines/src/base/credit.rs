@@ -13,16 +13,17 @@ use warren_proto::queue::{self, reply::Kind as ReplyKind};
 use super::{Base, Effect};
 
 impl Base {
-    /// Reports changes of the single active consumer, and sends the answers that are due. `backlog` messages are ready.
+    /// Reports changes of the single active consumer, and sends the answers that are due. `backlog` messages are ready, and
+    /// `has_next` is false if their message groups hold them all up.
     #[inline]
-    pub(crate) fn report_credits(&mut self, backlog: u64, out: &mut Vec<Effect>) {
+    pub(crate) fn report_credits(&mut self, backlog: u64, has_next: bool, out: &mut Vec<Effect>) {
         if !self.consumers.has_credit_reports() {
             return;
         }
         for slot in self.consumers.take_active_changes() {
             self.report_active(slot, out);
         }
-        for slot in self.consumers.finish_grants(backlog > 0) {
+        for slot in self.consumers.finish_grants(has_next) {
             self.report_granted(slot, backlog, out);
         }
     }

@@ -6,6 +6,7 @@ use warren_proto::record::{self, Batch, Command, NumberRange, SessionId, Stored}
 use super::sessions::{self, forgotten};
 use super::{
     Arrival, Base, Effect, LogRef, MessageMachine, REFUSED_WINDOW, Session, backup, commands, configure, loss,
+    recent_keys,
 };
 
 /// Does what follows an entry's commands. A failed check stops the replica before the entry's effects are performed and
@@ -144,9 +145,8 @@ fn apply_command(
 ) -> bool {
     let ended = machine.base().ended;
     let is_accepted = match command {
-        Command::Publish { offset, payload } => {
-            arrival(index, batch, offset, payload).map(|message| !ended && machine.publish(slot, &message, out))
-        }
+        Command::Publish { offset, payload } => arrival(index, batch, offset, payload)
+            .map(|message| !ended && recent_keys::publish(machine, slot, &message, out)),
         Command::Restore { offset, payload, state } => arrival(index, batch, offset, payload)
             .map(|message| !ended && backup::restore_message(machine, &message, &state)),
         Command::Call { offset, payload, request } => match arrival(index, batch, offset, payload) {

@@ -75,7 +75,10 @@ pub trait MessageMachine: Rules {
 
     /// How many more messages the consumers could take at once.
     fn demand(&self) -> u64 {
-        self.base().consumers.demand().saturating_sub(self.backlog())
+        // Held-up messages count only beyond this number. Until then, other keys may be found for idle consumers.
+        const HELD_UP_MAX: u64 = 1_000;
+        let unavailable = if self.is_held_up() { HELD_UP_MAX } else { 0 };
+        self.base().consumers.demand().saturating_sub(self.backlog().saturating_sub(unavailable))
     }
 
     /// Whether the log entry at `index` holds a message that is still in the queue, or in a backup snapshot.
@@ -133,7 +136,9 @@ pub trait MessageMachine: Rules {
 
     /// About the size of the messages in the log, and of a snapshot.
     fn log_bytes(&self) -> u64 {
-        self.stats().log_bytes() + self.base().dead_letters.bytes() + self.snapshot_bytes()
+        const KEY_BYTES: u64 = 24;
+        let keys = self.base().recent_keys.len() as u64 * KEY_BYTES;
+        self.stats().log_bytes() + self.base().dead_letters.bytes() + keys + self.snapshot_bytes()
     }
 
     /// Approximate memory use in bytes. Cheap: does not iterate over the messages.

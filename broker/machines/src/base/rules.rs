@@ -126,7 +126,7 @@ pub trait Rules: Any + Debug + Send + Sync {
 
     /// Follows every command.
     fn after_command(&mut self, out: &mut Vec<Effect>) {
-        self.base_mut().report_credits(0, out);
+        self.base_mut().report_credits(0, false, out);
     }
 
     /// Follows the removal of the dead letters with these numbers.
@@ -183,6 +183,11 @@ pub trait Rules: Any + Debug + Send + Sync {
         0
     }
 
+    /// Whether messages are ready, and their message groups hold them all up.
+    fn is_held_up(&self) -> bool {
+        false
+    }
+
     /// The place of each message that [`Base::live_entries`] counts, other than the dead letters.
     fn log_refs(&self) -> Box<dyn Iterator<Item = LogRef> + '_> {
         Box::new(std::iter::empty())
@@ -233,7 +238,7 @@ pub trait Rules: Any + Debug + Send + Sync {
     /// Approximate memory use in bytes, without the base. Cheap: does not iterate over the messages.
     fn own_memory(&self) -> usize;
 
-    /// Answers a question that a protocol's verbs ask of its machine. Both are JSON.
+    /// Answers a question that an operator's verb asks of this kind of machine. Both are JSON.
     fn query(&self, question: &str) -> Option<String> {
         None
     }

@@ -21,7 +21,7 @@ impl<T> Slab<T> {
             self.slots[slot as usize] = Some(value);
             return slot;
         }
-        let slot = u32::try_from(self.slots.len()).expect("sessions and consumers of one queue fit in 32 bits");
+        let slot = u32::try_from(self.slots.len()).expect("what one queue has in memory can be counted in 32 bits");
         self.slots.push(Some(value));
         slot
     }
@@ -34,6 +34,15 @@ impl<T> Slab<T> {
             *self = Self::new();
         }
         value
+    }
+
+    pub(crate) fn len(&self) -> usize {
+        self.slots.len() - self.vacant.len()
+    }
+
+    /// All slots are below this number.
+    pub(crate) fn end(&self) -> usize {
+        self.slots.len()
     }
 
     pub(crate) fn get(&self, slot: u32) -> Option<&T> {

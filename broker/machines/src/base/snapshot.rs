@@ -9,7 +9,7 @@
 //! The header begins with the format version, in this and all later builds.
 //! Values are in [postcard's format](https://postcard.jamesmunns.com/wire-format), which has no names or tags: the
 //! fields of the state's types, in their order, are part of the format. So a new field needs `#[serde(skip)]`, and is
-//! written at the end of the state from the format version on that introduces it.
+//! written at the end of its part from the format version on that introduces it.
 //!
 //! Counters and indexes that follow from the state are not stored, but rebuilt.
 //! Slots differ between replicas, so sessions and consumers are referred to by their position in their lists. In a
@@ -167,6 +167,9 @@ impl Base {
         out.put((self.now_ms, self.term, self.ended, &self.dead_letters));
         out.put((self.totals, self.losses, self.salvage_since, &self.received_origins));
         out.put((self.config_version > 0).then(|| self.config.to_proto(self.config_version).encode_to_vec()));
+        if self.version >= version::MESSAGE_GROUPS {
+            self.recent_keys.write(out);
+        }
     }
 
     fn read_header(&mut self, input: &mut Reader<'_>) -> Result<(), Error> {
@@ -179,6 +182,9 @@ impl Base {
             let configure = Configure::decode(encoded).ok().filter(|configure| configure.version > 0).ok_or(INVALID)?;
             self.config = self.config.changed_by(&configure).ok_or(INVALID)?;
             self.config_version = configure.version;
+        }
+        if self.version >= version::MESSAGE_GROUPS {
+            self.recent_keys.read(input)?;
         }
         ensure(self.losses.entries.max(self.losses.messages) <= NUMBER_MAX, "losses")?;
         ensure(self.received_origins.is_within_limits(), "received dead letters")

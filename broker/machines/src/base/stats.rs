@@ -23,6 +23,8 @@ pub struct Stats {
     pub unacked_bytes: u64,
     /// Total size of the dead letters' publish payloads, in bytes.
     pub dead_letter_bytes: u64,
+    /// Message groups that have a message.
+    pub message_groups: u64,
     /// For a stream: the offsets of its oldest message and of its next one.
     pub offsets: Option<(u64, u64)>,
     /// Consumers that are not cancelled.
@@ -149,6 +151,7 @@ impl Base {
     /// What the base points to, approximately, in bytes.
     pub(crate) fn memory(&self) -> usize {
         self.live_entries.memory()
+            + self.recent_keys.memory()
             + self.dead_letters.modified_bytes()
             + self.dead_letters.len() * (size_of::<DeadLetter>() + TREE_ENTRY)
             + self.session_slots.len() * (size_of::<Session>() + 2 * TREE_ENTRY)

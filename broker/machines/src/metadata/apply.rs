@@ -61,10 +61,7 @@ impl Catalog {
         // Objects that the dry run creates can have any unused ids, because its catalog is never published.
         let first = catalog.routing_version.max(catalog.groups.keys().next_back().copied().unwrap_or(0)) + 1;
         for (at, change) in changes.enumerate() {
-            let (since, agreed) = (change.since(), self.version());
-            if since > agreed {
-                return Err(Box::new((at, Refusal::NotYet { since, agreed })));
-            }
+            change.check_version(self.version()).map_err(|refusal| Box::new((at, refusal)))?;
             let edit = Edit { catalog: &mut catalog, out: &mut told, id: first + at as u64 * VHOST_IDS };
             let performed = change.check_size().and_then(|()| perform(edit, change.clone()));
             performed.map_err(|refusal| Box::new((at, refusal)))?;

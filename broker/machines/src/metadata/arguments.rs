@@ -3,11 +3,14 @@
 //! The proposer of a declaration calls [`validate`]. The machine only reads arguments and treats an invalid one as
 //! absent, so that all builds apply a log in the same way. `arguments/keys.rs` has the table of queue arguments.
 
-pub use crate::queue_settings::{Arguments, DeadLetterStrategy, DelayedRetry, Kind, LeaderLocator, Overflow};
-use warren_model::exchange::term;
+pub use crate::queue_settings::{Arguments, DeadLetterStrategy, DelayedRetry, Grouping, Kind, LeaderLocator, Overflow};
+use warren_model::exchange;
+use warren_model::message::deduplication::{self, KeyCache};
+use warren_model::message::group_key::{GroupBy, UnknownGroupBy};
 use warren_model::name::ExchangeName;
 use warren_model::types::short_str::LEN_MAX;
-use warren_model::types::{Table, Value};
+use warren_model::types::{Table, Value, term};
+use warren_proto::version;
 
 use self::keys::KEYS;
 use super::objects::Resource;
@@ -15,6 +18,7 @@ use super::refusal::Refusal;
 
 pub(super) mod keys;
 
+const GROUP_BY: &str = "x-message-group-by";
 const SEGMENT_SIZE: &str = "x-stream-max-segment-size-bytes";
 const SEGMENT_BYTES_MAX: i128 = 3_000_000_000;
 /// The size of RabbitMQ's Bloom filter for a chunk. It has no effect here, where filtering is exact.
@@ -214,6 +218,29 @@ fn leader_locator(value: &Value, table: &Table) -> Result<(), String> {
     one_of(value, table, &known, "invalid_queue_locator_arg")
 }
 
+fn group_by(_: &Value, table: &Table) -> Result<(), String> {
+    match text(table, GROUP_BY).and_then(|text| text.parse::<GroupBy>().ok()) {
+        _ if Kind::of(table) == Kind::Stream => Err("only classic and quorum queues have message groups".to_owned()),
+        None => Err(UnknownGroupBy.to_string()),
+        Some(_) => Ok(()),
+    }
+}
+
+fn group_concurrency(value: &Value, table: &Table) -> Result<(), String> {
+    natural(value, table).map_err(|_| "expected a positive integer, or 0 for no limit")?;
+    if table.contains(GROUP_BY) { Ok(()) } else { Err(format!("it needs {GROUP_BY}: {UnknownGroupBy}")) }
+}
+
+/// Checks an argument for de-duplication for a time. A size alone is allowed, because a queue without a time has no cache.
+fn key_cache(name: &str, value: &Value, table: &Table) -> Result<(), String> {
+    KeyCache::check(name, value)?;
+    let needed = match name {
+        deduplication::HEADER if value.as_str() != Some(name) => deduplication::TTL,
+        _ => deduplication::ENABLED,
+    };
+    if table.contains(needed) { Ok(()) } else { Err(format!("it needs {needed}")) }
+}
+
 fn queue_type(value: &Value, table: &Table) -> Result<(), String> {
     longstr(value, table)?;
     let Value::LongStr(name) = value else { return Ok(()) };
@@ -234,6 +261,29 @@ pub(super) fn alternate_exchange(table: &Table) -> Option<ExchangeName> {
 /// Checks the arguments of an exchange that is to be created.
 pub fn validate_exchange(name: &str, vhost: &str, table: &Table) -> Result<(), Refusal> {
     check_longstr("alternate-exchange", table, || Resource::exchange(vhost, name))
+}
+
+/// The format version from which on a queue argument means something.
+pub fn since(argument: &str) -> u16 {
+    KEYS.iter().find(|key| key.name == argument).map_or(version::FIRST, |key| key.since)
+}
+
+/// Checks the arguments of a de-duplicating exchange that is to be created. Only the proposer does: the first release accepts
+/// any values.
+pub fn validate_key_cache(kind: exchange::Kind, name: &str, vhost: &str, table: &Table) -> Result<(), Refusal> {
+    let is_enabled = kind.key_cache(table).is_some();
+    table.iter().try_for_each(|(key, value)| {
+        let checked = match key.as_str() {
+            _ if is_enabled => KeyCache::check(key, value).map_err(str::to_owned),
+            deduplication::ENABLED => boolean(value, table),
+            _ => Ok(()),
+        };
+        checked.map_err(|term| Refusal::InvalidArgument {
+            key: key.to_string(),
+            resource: Resource::exchange(vhost, name),
+            term,
+        })
+    })
 }
 
 fn check_longstr(key: &str, table: &Table, resource: impl Fn() -> Resource) -> Result<(), Refusal> {
@@ -265,14 +315,14 @@ pub(super) fn check_field<T: PartialEq + std::fmt::Display>(
     })
 }
 
-/// Checks a redeclaration: the arguments that the queue type supports must be equivalent.
+/// Checks a redeclaration: the arguments that the queue type and the format `version` support must be equivalent.
 pub(super) fn check_queue_arguments(
-    kind: Kind,
+    (kind, version): (Kind, u16),
     current: &Table,
     received: &Table,
     resource: impl Fn() -> Resource,
 ) -> Result<(), Refusal> {
-    for key in KEYS.iter().filter(|key| key.argument_check(kind).is_some()) {
+    for key in KEYS.iter().filter(|key| key.argument_check(kind).is_some() && key.since <= version) {
         check_argument(key.name, current, received, &resource)?;
     }
     Ok(())

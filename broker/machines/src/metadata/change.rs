@@ -1,17 +1,21 @@
 //! The commands of the metadata machine. These types are also the format of its log: see `codec.rs`.
 
 use serde::{Deserialize, Serialize};
+use warren_model::exchange;
+use warren_model::message::deduplication;
 use warren_model::name::{ExchangeName, QueueName, RoutingKey, UserName, VhostName};
 use warren_model::types::Table;
 use warren_proto::record::SessionId;
 use warren_proto::{GroupId, NodeId, version};
 
+use super::arguments::{self, keys::policy_key_since};
 use super::bridge_leases::{Checkpoint, LeaseStep};
 use super::filters::ChangeFilters;
 use super::limits::Limits;
 use super::migration::Migration;
 use super::objects::{Destination, NodeIncarnation, Placement, Wish};
 use super::policy::SetPolicy;
+use super::refusal::Refusal;
 use crate::auth::{Owner, PasswordHash};
 
 /// A change of the metadata. Proposed anywhere, applied everywhere.
@@ -242,6 +246,12 @@ impl Change {
     /// arm with a guard.
     pub fn since(&self) -> u16 {
         match self {
+            Self::DeclareExchange(declare) if declare.matching() == Some(exchange::Kind::Deduplication) => {
+                version::MESSAGE_GROUPS
+            }
+            Self::SetPolicy(set) => {
+                set.definition.keys().map(|key| policy_key_since(key)).fold(version::FIRST, u16::max)
+            }
             // No `_` arm, so that whoever adds a kind of change has to state which log format version introduces it.
             Self::Bootstrap(_)
             | Self::AddVhost(_)
@@ -277,7 +287,6 @@ impl Change {
             | Self::ForceQueueRecovery { .. }
             | Self::NodeForgotten { .. }
             | Self::SessionEnded { .. }
-            | Self::SetPolicy(_)
             | Self::ClearPolicy { .. }
             | Self::SetVhostLimits { .. }
             | Self::SetUserLimits { .. }
@@ -290,6 +299,35 @@ impl Change {
             | Self::NoOp => version::FIRST,
             Self::Migrate { change, .. } => change.since(),
         }
+    }
+
+    /// Checks that a cluster with the format version `agreed` would obey all of this change. Only the proposer asks. The machine
+    /// must accept the arguments that an older build accepts and ignores.
+    pub fn check_version(&self, agreed: u16) -> Result<(), Refusal> {
+        let (argument, since) = if let Self::DeclareQueue(declare) = self {
+            let all = declare.arguments.iter().map(|(name, _)| (name.as_str(), arguments::since(name)));
+            all.max_by_key(|(_, since)| *since).unwrap_or_default()
+        } else if let Self::DeclareExchange(declare) = self
+            && declare.kind.parse().is_ok_and(|kind: exchange::Kind| kind.key_cache(&declare.arguments).is_some())
+        {
+            (deduplication::ENABLED, version::MESSAGE_GROUPS)
+        } else if let Self::Migrate { change, .. } = self {
+            return change.check_version(agreed);
+        } else {
+            ("", 0)
+        };
+        match (since > agreed, self.since()) {
+            (true, _) => Err(Refusal::ArgumentNotYet { argument: argument.to_owned(), since, agreed }),
+            (_, since) if since > agreed => Err(Refusal::NotYet { since, agreed }),
+            _ => Ok(()),
+        }
+    }
+}
+
+impl DeclareExchange {
+    /// The type that would route its messages; `None` if the type is unknown.
+    fn matching(&self) -> Option<exchange::Kind> {
+        Some(self.kind.parse::<exchange::Kind>().ok()?.matching(&self.arguments))
     }
 }
 

@@ -80,7 +80,7 @@ pub(super) fn check_queue_flags(kind: Kind, declare: &DeclareQueue) -> Result<()
 }
 
 /// Checks that `declare` is equivalent to the existing queue.
-pub fn check_queue_declare(existing: &Queue, declare: &DeclareQueue) -> Result<(), Refusal> {
+fn check_queue_declare(existing: &Queue, declare: &DeclareQueue, version: u16) -> Result<(), Refusal> {
     if existing.exclusive_owner != declare.exclusive_owner {
         return Err(Refusal::Locked(existing.resource()));
     }
@@ -88,7 +88,12 @@ pub fn check_queue_declare(existing: &Queue, declare: &DeclareQueue) -> Result<(
     let durable = declare.durable && declare.exclusive_owner.is_none();
     arguments::check_field("durable", durable, existing.durable, resource)?;
     arguments::check_field("auto_delete", declare.auto_delete, existing.auto_delete, resource)?;
-    arguments::check_queue_arguments(existing.kind, &existing.arguments.unpack(), &declare.arguments, resource)
+    arguments::check_queue_arguments(
+        (existing.kind, version),
+        &existing.arguments.unpack(),
+        &declare.arguments,
+        resource,
+    )
 }
 
 /// Checks that `declare` is equivalent to the existing exchange.
@@ -119,7 +124,7 @@ impl Catalog {
         let Some(existing) = space.queues.get(&*declare.name) else {
             return space.check_new_name(&declare.name).map(|()| None);
         };
-        check_queue_declare(existing, declare)?;
+        check_queue_declare(existing, declare, self.version())?;
         Ok(Some(existing.clone()))
     }
 

@@ -125,7 +125,7 @@ impl Edit<'_> {
             self.out.push(Effect::QueueConfigured(store));
         }
         for (known, policies) in queues {
-            let settings = policies.settings(known.kind, &known.arguments.unpack());
+            let settings = policies.settings(known.kind, &known.arguments.unpack(), self.catalog.version());
             let is_other = settings != known.settings;
             let queue = self.replace_queue(Queue {
                 policies,
@@ -145,14 +145,16 @@ impl Edit<'_> {
     /// Sends the settings again to every queue that was reconfigured or whose settings differ from its arguments. A new
     /// format version can carry more settings, and builds differ in how they interpret policies.
     pub(super) fn reconfigure_queues(&mut self) {
-        let differs = |queue: &Queue| queue.settings != Arguments::read(queue.kind, &queue.arguments.unpack());
-        let queues = self.catalog.groups.values();
-        let queues = queues.filter(|queue| queue.is_listed());
-        let queues = queues.filter(|queue| queue.configured > 0 || differs(queue));
-        for known in queues.cloned().collect::<Vec<_>>() {
-            let queue = self.replace_queue(Queue { configured: self.id, ..Queue::clone(&known) });
-            self.out.push(Effect::QueueConfigured(queue));
+        for known in Vec::from_iter(self.catalog.groups.values().filter(|queue| queue.is_listed()).cloned()) {
+            let arguments = known.arguments.unpack();
+            let settings = known.policies.settings(known.kind, &arguments, self.catalog.version());
+            if known.configured > 0 || settings != Arguments::read(known.kind, &arguments) {
+                let queue = self.replace_queue(Queue { settings, configured: self.id, ..Queue::clone(&known) });
+                self.out.push(Effect::QueueConfigured(queue));
+            }
         }
+        // Invalidate cached routes: exchanges may read more of their arguments now.
+        self.routes_changed();
     }
 
     /// Replaces a queue with its updated version.
@@ -239,14 +241,15 @@ impl Edit<'_> {
     /// Adds a queue. When a queue is restored, `configured` is its [`Queue::configured`].
     pub(super) fn add_queue(&mut self, declare: DeclareQueue, configured: Option<u64>) -> Option<Arc<Queue>> {
         let kind = Kind::of(&declare.arguments);
-        let (policies, settings) = if declare.exclusive_owner.is_some_and(|owner| owner.id == 0) {
+        let is_inbox = declare.exclusive_owner.is_some_and(|owner| owner.id == 0);
+        let (policies, settings) = if is_inbox {
             Default::default()
         } else {
             let policies = self.catalog.policies_of_queue(&declare.vhost, kind, &declare.name);
-            let settings = policies.settings(kind, &declare.arguments);
+            let settings = policies.settings(kind, &declare.arguments, self.catalog.version());
             (policies, settings)
         };
-        let is_declared = policies.is_none() || settings == Arguments::read(kind, &declare.arguments);
+        let is_declared = is_inbox || settings == Arguments::read(kind, &declare.arguments);
         let configured = configured.unwrap_or(if is_declared { 0 } else { self.id });
         let DeclareQueue { vhost, name, durable, auto_delete, exclusive_owner, arguments, placement } = declare;
         let queue = Arc::new(Queue {

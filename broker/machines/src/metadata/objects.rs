@@ -8,6 +8,7 @@ use std::{fmt, sync::Arc};
 use arc_swap::ArcSwap;
 use serde::{Deserialize, Serialize};
 use warren_model::exchange::{self, Matcher, Target};
+use warren_model::message::deduplication::KeyCache;
 use warren_model::name::{ExchangeName, QueueName, RoutingKey, UserName, VhostName};
 use warren_model::types::table::PackedTable;
 use warren_proto::record::{Origin, SessionId};
@@ -397,6 +398,8 @@ pub struct Exchange {
     pub policies: EffectivePolicies,
     /// The alternate exchange for unroutable messages, set by an argument or a policy.
     pub alternate: Option<ExchangeName>,
+    /// If the exchange de-duplicates: how its queues remember keys.
+    pub key_cache: Option<Box<KeyCache>>,
     /// The matcher for the current bindings. Updated copies of this exchange share it.
     routes: Arc<ArcSwap<Matcher>>,
 }
@@ -405,9 +408,23 @@ impl Exchange {
     pub(super) fn new(id: u64, kind: exchange::Kind, declare: DeclareExchange) -> Self {
         let DeclareExchange { vhost, name, durable, auto_delete, internal, arguments, .. } = declare;
         let alternate = super::arguments::alternate_exchange(&arguments);
+        let key_cache = kind.key_cache(&arguments).map(Box::new);
         let routes = Arc::new(ArcSwap::from_pointee(Matcher::new(kind, &arguments)));
         let (arguments, policies) = (PackedTable::from(&arguments), EffectivePolicies::default());
-        Self { id, vhost, name, kind, durable, auto_delete, internal, arguments, policies, alternate, routes }
+        Self {
+            id,
+            vhost,
+            name,
+            kind,
+            durable,
+            auto_delete,
+            internal,
+            arguments,
+            policies,
+            alternate,
+            key_cache,
+            routes,
+        }
     }
 
     /// A copy of the exchange with its policies replaced by `policies`.
@@ -452,10 +469,10 @@ impl Exchange {
         self.own_group().filter(|_| self.kind == exchange::Kind::RecentHistory)
     }
 
-    /// Whether messages with the same routing key may go to different targets.
+    /// Whether messages with the same routing key may go to different targets, or need different things said to them.
     #[inline]
     pub fn uses_more_than_the_key(&self) -> bool {
-        self.kind.keeps_messages() || self.with_routes(Matcher::uses_more_than_the_key)
+        self.kind.keeps_messages() || self.key_cache.is_some() || self.with_routes(Matcher::uses_more_than_the_key)
     }
 
     pub fn resource(&self) -> Resource {

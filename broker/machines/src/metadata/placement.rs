@@ -157,7 +157,7 @@ impl BulkPlacer {
 fn requested(catalog: &Catalog, declare: &DeclareQueue) -> (Option<usize>, Option<LeaderLocator>) {
     let kind = Kind::of(&declare.arguments);
     let policies = catalog.policies_of_queue(&declare.vhost, kind, &declare.name);
-    let settings = policies.settings(kind, &declare.arguments);
+    let settings = policies.settings(kind, &declare.arguments, catalog.version());
     (settings.group_size.map(|size| size as usize), settings.leader_locator)
 }
 

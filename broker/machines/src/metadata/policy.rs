@@ -17,6 +17,7 @@ use serde_json::{Map, Value};
 use warren_model::name::{ExchangeName, VhostName};
 use warren_model::pattern::Pattern;
 use warren_model::types::Table;
+use warren_proto::version;
 
 use super::arguments::keys::{operator_merge, policy_rule};
 use super::arguments::{Arguments, Kind};
@@ -175,7 +176,11 @@ impl Policies {
 
     /// The settings that they would give a classic queue with this name.
     pub fn settings(&self, name: &str) -> Arguments {
-        EffectivePolicies::for_queue(self.0.iter(), Kind::Classic, name).settings(Kind::Classic, &Table::new())
+        EffectivePolicies::for_queue(self.0.iter(), Kind::Classic, name).settings(
+            Kind::Classic,
+            &Table::new(),
+            version::FIRST,
+        )
     }
 }
 
@@ -230,9 +235,9 @@ impl EffectivePolicies {
         definition
     }
 
-    /// The effective settings of a queue with these arguments.
-    pub fn settings(&self, kind: Kind, arguments: &Table) -> Arguments {
-        Arguments::merged(kind, arguments, &self.definition())
+    /// The effective settings of a queue with these arguments, in a cluster that uses the format `version`.
+    pub fn settings(&self, kind: Kind, arguments: &Table, version: u16) -> Arguments {
+        Arguments::merged(kind, arguments, &self.definition(), version)
     }
 
     /// The alternate exchange that the policies set. An exchange's own argument takes precedence.

@@ -106,6 +106,9 @@ pub enum Refusal {
          'warrenctl enable_feature_flag all'"
     )]
     NotYet { since: u16, agreed: u16 },
+    /// The same for an argument, which nodes of an older release would ignore.
+    #[error("'{argument}' cannot be used yet: {}", Self::NotYet { since: *since, agreed: *agreed })]
+    ArgumentNotYet { argument: String, since: u16, agreed: u16 },
     #[error(
         "node '{node}' is of an older release: it supports formats up to version {supported}, and the cluster uses version {agreed}"
     )]
@@ -207,6 +210,7 @@ impl Refusal {
             | Self::TooMany { .. }
             | Self::TooMuchMatching { .. }
             | Self::NotYet { .. }
+            | Self::ArgumentNotYet { .. }
             | Self::TooOld { .. }
             | Self::NodeRuns(_)
             | Self::NodesBehind { .. }

@@ -34,8 +34,12 @@ struct Node {
 
 impl Node {
     fn bootstrapped() -> Self {
-        let mut node = Self::default();
-        node.apply(&bootstrap());
+        Self::bootstrapped_with(version::LATEST)
+    }
+
+    fn bootstrapped_with(version: u16) -> Self {
+        let (mut node, Change::Bootstrap(latest)) = (Self::default(), bootstrap()) else { unreachable!() };
+        node.apply(&Change::Bootstrap(Bootstrap { version, ..latest }));
         node.apply(&Change::NodeUp {
             process: process(1, 1),
             name: "one".into(),

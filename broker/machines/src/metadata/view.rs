@@ -10,10 +10,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use arc_swap::ArcSwap;
 use imbl::{OrdMap, OrdSet};
-use rustc_hash::FxHashSet;
+use rustc_hash::{FxHashMap, FxHashSet};
 use warren_model::exchange::{Matcher, RoutingInput, Target};
 use warren_model::name::{ExchangeName, QueueName, RoutingKey, UserName, VhostName};
 use warren_model::types::{Table, Value};
+use warren_proto::queue::DeduplicationKey;
 use warren_proto::record::SessionId;
 use warren_proto::{GroupId, NodeId, version};
 
@@ -451,11 +452,23 @@ impl Catalog {
     ///
     /// Exchange-to-exchange bindings are followed, visiting each exchange once. If none of an exchange's bindings
     /// matches, its alternate exchange is used, provided that it exists. The queues are sorted by group.
-    pub fn route<'a>(
+    pub fn route(
+        &self,
+        vhost: &str,
+        exchange: &str,
+        arrival: &RoutingInput<'_>,
+    ) -> Result<Vec<Arc<Queue>>, Unroutable> {
+        self.route_with_keys(vhost, exchange, arrival, &mut Vec::new())
+    }
+
+    /// Like [`Catalog::route`]. Also adds to `keys` the queues that the message reaches through a de-duplicating exchange, each
+    /// with the key for the first such exchange on its way. A queue that is reached in several ways may be added several times.
+    pub fn route_with_keys<'a>(
         &'a self,
         vhost: &str,
         exchange: &str,
         arrival: &RoutingInput<'_>,
+        keys: &mut Vec<(GroupId, DeduplicationKey)>,
     ) -> Result<Vec<Arc<Queue>>, Unroutable> {
         let space = self.vhosts.get(vhost).ok_or(Unroutable::NoExchange)?;
         if exchange.is_empty() {
@@ -490,9 +503,13 @@ impl Catalog {
                 visited.push(exchange);
             }
         };
-        let mut histories = Vec::new();
         let mut next = 0;
+        // The keys with which the message reaches exchanges, by their positions in `visited`.
+        let mut passed: FxHashMap<usize, DeduplicationKey> = FxHashMap::default();
         while let Some(exchange) = visited.get(next).copied() {
+            let cache = exchange.key_cache.as_ref().filter(|_| self.version() >= version::MESSAGE_GROUPS);
+            let key = passed.get(&next).copied().or_else(|| cache?.key(exchange.id, arrival.headers?));
+            let (known_exchanges, known_groups) = (visited.len(), groups.len());
             next += 1;
             found.clear();
             exchange.with_routes(|matcher| {
@@ -512,7 +529,7 @@ impl Catalog {
                 }
                 Ok(())
             })?;
-            histories.extend(exchange.history_group().filter(|_| !arrival.is_not_stored()));
+            groups.extend(exchange.history_group().filter(|_| !arrival.is_not_stored()));
             if found.is_empty()
                 && let Some(alternate) = &exchange.alternate
             {
@@ -524,11 +541,14 @@ impl Catalog {
                     Target::Exchange(name) => follow(name, &mut visited),
                 }
             }
+            if let Some(key) = key {
+                passed.extend((known_exchanges..visited.len()).map(|at| (at, key)));
+                keys.extend(groups[known_groups..].iter().map(|group| (*group, key)));
+            }
             if arrival.work.is_too_much() {
                 return Err(Unroutable::TooMuchWork);
             }
         }
-        groups.append(&mut histories);
         groups.sort_unstable();
         groups.dedup();
         Ok(groups

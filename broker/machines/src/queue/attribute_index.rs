@@ -1,12 +1,13 @@
 //! Attributes that only some messages have: an expiry time, a size that counts against a length limit, a deduplication
-//! key, consumers' annotations. A queue whose messages have none of these uses no memory for them.
+//! key, a message group, consumers' annotations. A queue whose messages have none of these uses no memory for them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem::{size_of, take};
 
 use super::disposal::dispose;
+use super::message_groups::MessageGroups;
 use crate::base::block_map::BlockMap;
-use crate::base::{Modified, TREE_ENTRY};
+use crate::base::{Grouping, Modified, TREE_ENTRY};
 
 /// The attributes of one message.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
@@ -33,12 +34,15 @@ pub(super) struct AttributeIndex {
     /// Consumers' annotations by message number.
     modified: BTreeMap<u64, Modified>,
     modified_bytes: usize,
+    /// Follows the states of the messages that were added to it.
+    pub(super) message_groups: Option<Box<MessageGroups>>,
 }
 
 impl Drop for AttributeIndex {
     fn drop(&mut self) {
         let all = take(&mut self.all);
         dispose(all.len(), (all, take(&mut self.due), take(&mut self.keys)));
+        self.set_grouping(None);
     }
 }
 
@@ -49,6 +53,18 @@ impl AttributeIndex {
         (copy.all, copy.modified) = (self.all.clone(), self.modified.clone());
         copy.modified_bytes = self.modified_bytes;
         copy
+    }
+
+    /// Begins, changes or ends the message groups.
+    pub(super) fn set_grouping(&mut self, settings: Option<&Grouping>) {
+        match (self.message_groups.take(), settings.cloned()) {
+            (Some(mut groups), Some(settings)) => {
+                groups.configure(settings);
+                self.message_groups = Some(groups);
+            }
+            (Some(groups), None) => dispose(groups.members_len(), groups),
+            (None, settings) => self.message_groups = settings.map(|settings| Box::new(MessageGroups::new(settings))),
+        }
     }
 
     /// Adds the attributes of a message that is not ready yet.
@@ -64,6 +80,9 @@ impl AttributeIndex {
     /// Adds a message that becomes ready to the expiry index and to the total ready size.
     #[inline]
     pub(super) fn mark_ready(&mut self, seq: u64) {
+        if let Some(groups) = &mut self.message_groups {
+            groups.mark_ready(seq);
+        }
         let Some(attributes) = self.all.get(seq) else { return };
         self.ready_size += u64::from(attributes.size);
         if attributes.expires_ms > 0 {
@@ -72,9 +91,27 @@ impl AttributeIndex {
         }
     }
 
+    /// Notes that a ready message is delivered.
+    #[inline]
+    pub(super) fn mark_delivered(&mut self, seq: u64) {
+        if let Some(groups) = &mut self.message_groups {
+            groups.mark_unsettled(seq);
+        }
+        self.mark_not_ready(seq);
+    }
+
+    /// Like [`AttributeIndex::remove`], for a ready message.
+    pub(super) fn remove_ready(&mut self, seq: u64) -> Option<Modified> {
+        if let Some(groups) = &mut self.message_groups {
+            groups.remove(seq, true);
+        }
+        self.mark_not_ready(seq);
+        self.remove(seq)
+    }
+
     /// Removes a message that stops being ready from the expiry index and from the total ready size.
     #[inline]
-    pub(super) fn mark_not_ready(&mut self, seq: u64) {
+    fn mark_not_ready(&mut self, seq: u64) {
         if self.all.is_empty() {
             return;
         }
@@ -89,6 +126,9 @@ impl AttributeIndex {
     /// Removes the attributes of a message that is not ready and leaves the queue. Returns its annotations.
     #[inline]
     pub(super) fn remove(&mut self, seq: u64) -> Option<Modified> {
+        if let Some(groups) = &mut self.message_groups {
+            groups.remove(seq, false);
+        }
         if !self.all.is_empty()
             && let Some(attributes) = self.all.remove(seq)
             && attributes.key > 0
@@ -122,10 +162,12 @@ impl AttributeIndex {
 
     /// Keeps only the attributes of the `unacked` messages. None of these may be ready.
     pub(super) fn keep_only(&mut self, unacked: impl Iterator<Item = u64>) {
-        if self.all.is_empty() && self.modified.is_empty() {
+        if self.all.is_empty() && self.modified.is_empty() && self.message_groups.is_none() {
             return;
         }
-        let before = take(self);
+        let (before, unacked) = (take(self), Vec::from_iter(unacked));
+        self.message_groups =
+            before.message_groups.as_ref().map(|groups| Box::new(groups.only(unacked.iter().copied())));
         for seq in unacked {
             self.add(seq, before.get(seq));
             if let Some(modified) = before.modified(seq) {
@@ -195,6 +237,7 @@ impl AttributeIndex {
     pub(super) fn memory(&self) -> usize {
         self.all.memory()
             + self.modified_bytes
+            + self.message_groups.as_ref().map_or(0, |groups| groups.memory())
             + (self.due.len() + self.keys.len()) * (size_of::<(u64, u64)>() + TREE_ENTRY)
     }
 

@@ -74,7 +74,7 @@ impl QueueMachine {
 
     /// Adds a message from a backup. Length limits do not refuse it, because the queue has accepted it before.
     pub(super) fn take_back(&mut self, &Arrival { log_ref, payload, ref stored, .. }: &Arrival<'_>, state: &Restore) {
-        let key = match self.base.config.settings.deduplicates {
+        let key = match self.base.config.settings.has_unique_keys() {
             true => deduplication_key(payload),
             false => 0,
         };
@@ -97,7 +97,7 @@ impl QueueMachine {
             acquired: state.acquired.max(1),
             failed: state.failed,
         };
-        let priority = self.base.config.level(stored.priority);
+        let priority = self.level(stored);
         let seq = self.ready.skip(log_ref, priority);
         self.base.live_entries.add();
         self.base.totals.published += 1;
@@ -108,6 +108,9 @@ impl QueueMachine {
         } else {
             self.ready.requeue(seq, message);
             self.attribute_index.mark_ready(seq);
+        }
+        if let Some(key) = self.message_groups().map(|groups| groups.key_of(payload)) {
+            self.add_to_message_group(seq, key, stored, until_ms <= self.base.now_ms);
         }
         self.add_to_backups(log_ref, priority, attributes.expires_ms);
     }

@@ -50,7 +50,7 @@ impl QueueMachine {
             return self.base.reply(slot, seq, ReplyKind::GetAgain(queue::GetAgain {}), out);
         }
         self.expire_all();
-        let Some((number, message)) = self.ready.pop() else {
+        let Some((number, message)) = self.take_next() else {
             self.base.local_totals.got_empty += 1;
             return self.base.reply(slot, seq, ReplyKind::GetEmpty(queue::GetEmpty {}), out);
         };

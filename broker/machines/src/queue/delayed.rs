@@ -54,10 +54,10 @@ impl DelayedMessages {
     }
 
     /// Removes a message before its delay has passed.
-    pub(super) fn remove(&mut self, seq: u64) {
-        if let Some(delayed) = self.by_seq.remove(&seq) {
-            self.due.remove(&(delayed.until_ms, seq));
-        }
+    pub(super) fn remove(&mut self, seq: u64) -> Option<Message> {
+        let delayed = self.by_seq.remove(&seq)?;
+        self.due.remove(&(delayed.until_ms, seq));
+        Some(delayed.message)
     }
 
     /// When the next message becomes ready, in milliseconds since 1970.

@@ -1,7 +1,8 @@
 //! A handover: a new leader finds out who holds the messages that the previous one has delivered early.
 //!
 //! The entries with those deliveries may be lost. The log only says that they concern the first ready messages, as many
-//! as the lease has, and went to sessions that the log knows as receivers.
+//! as the lease has, and went to sessions that the log knows as receivers. Of a message group, only the first message counts,
+//! and only while none is unsettled.
 //!
 //! ```text
 //!   queue                                          session
@@ -28,6 +29,7 @@ use std::ops::Range;
 use warren_proto::queue;
 use warren_proto::record::{Exit, SessionId};
 
+use super::message_groups::MessageGroups;
 use super::ready::Message;
 use super::{QueueMachine, Unacked};
 use crate::base::{Effect, Leaving, LogRef, Rules as _};
@@ -88,7 +90,9 @@ impl QueueMachine {
             return;
         }
         // The leased messages are taken and put back, because only a message that was taken can be requeued later.
-        let leased: Vec<_> = (0..lease.messages).map_while(|_| self.ready.pop()).collect();
+        let leased: Vec<_> = (0..lease.messages).map_while(|_| self.take_ungrouped()).collect();
+        let members = self.message_groups().into_iter().flat_map(MessageGroups::independent);
+        handover.leased.extend(members.take(lease.messages as usize - leased.len()).map(|seq| (seq, false)));
         for (seq, message) in leased {
             self.ready.requeue(seq, message);
             handover.leased.insert(seq, false);
@@ -203,13 +207,14 @@ impl QueueMachine {
                 overtaken = priority;
             } else if let Some(mut message) = self.ready.remove(seq) {
                 if handover.is_purged {
-                    self.attribute_index.mark_not_ready(seq);
-                    self.attribute_index.remove(seq);
+                    self.attribute_index.remove_ready(seq);
                     self.base.exits().remove(Leaving::One(message.log_ref), Exit::Purged);
                     continue;
                 }
                 // A message is also marked if a later one has overtaken it: first deliveries are always in order.
-                if is_unknown || overtaken == priority {
+                // Each leased member is the first of its message group.
+                let is_member = self.message_groups().is_some_and(|groups| groups.contains(seq));
+                if is_unknown || (overtaken == priority && !is_member) {
                     message.acquired = message.acquired.max(1);
                 }
                 self.ready.requeue(seq, message);

@@ -22,12 +22,7 @@ impl QueueMachine {
         let delayed = self.delayed.iter().map(|(seq, delayed)| (seq, delayed.message.log_ref));
         let lost: Vec<_> = ready.chain(delayed).filter(|(_, log_ref)| is_lost(*log_ref)).collect();
         for (seq, log_ref) in lost {
-            if self.ready.remove(seq).is_some() {
-                self.attribute_index.mark_not_ready(seq);
-            } else {
-                self.delayed.remove(seq);
-            }
-            self.attribute_index.remove(seq);
+            self.remove_waiting(seq);
             self.base.exits().remove(Leaving::One(log_ref), Exit::Lost);
             self.base.losses.messages += 1;
         }

@@ -57,7 +57,7 @@ impl QueueMachine {
         let is_salvaged = self.base.salvage_since.is_some();
         let is_dead_letter = message.dead_letter().is_some();
         let mut key =
-            if self.base.config.settings.deduplicates && !is_salvaged { deduplication_key(payload) } else { 0 };
+            if self.base.config.settings.has_unique_keys() && !is_salvaged { deduplication_key(payload) } else { 0 };
         if key > 0 && self.attribute_index.has_key(key) {
             // During a handover the key may belong to a message that is expired or purged, and only waits for the end.
             let has_due = self.attribute_index.has_due(self.base.now_ms);
@@ -81,9 +81,10 @@ impl QueueMachine {
             return false;
         }
         let size = self.size(payload);
+        let group_key = self.message_groups().map(|groups| groups.key_of(payload));
         // The old broker has confirmed a migrated message, perhaps beyond the limit. It must push no other out.
         let may_refuse = self.base.config.settings.refuses_when_full() != is_migrated;
-        if !is_salvaged && may_refuse && self.exceeds_limit(size, origin) {
+        if !is_salvaged && may_refuse && !self.would_deliver(group_key.as_deref()) && self.exceeds_limit(size, origin) {
             let Arguments { overflow, dead_letter_exchange, .. } = &self.base.config.settings;
             if *overflow == Overflow::RejectPublishDlx
                 && dead_letter_exchange.is_some()
@@ -104,7 +105,7 @@ impl QueueMachine {
             return false;
         }
         self.base.received_origins.record(origin, log_ref.index);
-        let priority = self.base.config.level(message.priority);
+        let priority = self.level(message);
         let seq = match speculation {
             Some(Speculation { term, is_resent: true }) => self.push_resent(log_ref, priority, term),
             _ if may_be_repeat => {
@@ -123,10 +124,38 @@ impl QueueMachine {
             self.attribute_index.add(seq, attributes);
             self.attribute_index.mark_ready(seq);
         }
+        if let Some(key) = group_key {
+            self.add_to_message_group(seq, key, message, true);
+        }
         if !self.base.backups.is_empty() {
             self.add_to_backups(log_ref, priority, expires_ms);
         }
         true
+    }
+
+    /// The priority by which a new message is numbered. The members of message groups all get the default.
+    #[inline]
+    pub(super) fn level(&self, message: &Stored<'_>) -> Option<u8> {
+        self.base.config.level(message.priority).filter(|_| self.message_groups().is_none())
+    }
+
+    pub(super) fn add_to_message_group(&mut self, seq: u64, key: Box<str>, message: &Stored<'_>, is_ready: bool) {
+        let Base { config, now_ms, .. } = &self.base;
+        let priority = config.level(message.priority).unwrap_or_else(|| config.default_priority());
+        self.ready.make_sparse();
+        if let Some(groups) = &mut self.attribute_index.message_groups {
+            groups.add(seq, key, priority, *now_ms, is_ready);
+        }
+    }
+
+    /// Takes a ready or a delayed message out of the queue. The caller gives the reason.
+    pub(super) fn remove_waiting(&mut self, seq: u64) -> Message {
+        if let Some(message) = self.ready.remove(seq) {
+            self.attribute_index.remove_ready(seq);
+            return message;
+        }
+        self.attribute_index.remove(seq);
+        self.delayed.remove(seq).expect("the message is ready or delayed")
     }
 
     /// When a message that arrives now expires, in milliseconds since 1970; 0: never.
@@ -172,15 +201,11 @@ impl QueueMachine {
             && (self.base.config.settings.len_max.is_some() || self.base.config.settings.bytes_max.is_some())
     }
 
-    /// Whether the queue must refuse a message because it would exceed a length limit. As in RabbitMQ, at-least-once dead
+    /// Whether a message that has to wait would exceed a length limit. As in RabbitMQ, at-least-once dead
     /// letters count as part of the queue. They do not if the new message is itself a dead letter: it may be one of this
     /// queue's own that is routed back here, and would then block its own delivery forever.
     pub(super) fn exceeds_limit(&self, size: u32, origin: Option<Origin>) -> bool {
         let Arguments { len_max, bytes_max, .. } = self.base.config.settings;
-        // The message would go to a consumer at once, so the length limits do not apply.
-        if self.base.consumers.any_credit() && self.handover.is_none() {
-            return false;
-        }
         let dead_letter = origin.filter(Origin::is_dead_letter);
         let counts_dead_letters = dead_letter.is_none() && self.base.config.settings.is_at_least_once();
         let dead_letters = if counts_dead_letters { self.base.dead_letters.len() } else { 0 };
@@ -209,9 +234,8 @@ impl QueueMachine {
         while len_max.is_some_and(|max| self.ready.len() as u64 > max)
             || bytes_max.is_some_and(|max| self.attribute_index.ready_size() > max)
         {
-            let Some((seq, message)) = self.ready.pop() else { return };
-            self.attribute_index.mark_not_ready(seq);
-            let modified = self.attribute_index.remove(seq);
+            let Some((seq, message)) = self.take_ungrouped().or_else(|| self.ready.pop()) else { return };
+            let modified = self.attribute_index.remove_ready(seq);
             self.base.exits().dead_letter(message.log_ref, Reason::MaxLen, message.failed, modified);
         }
     }
@@ -225,8 +249,7 @@ impl QueueMachine {
             && self.handover.is_none()
         {
             self.expired_left -= 1;
-            self.attribute_index.mark_not_ready(seq);
-            let modified = self.attribute_index.remove(seq);
+            let modified = self.attribute_index.remove_ready(seq);
             let message = self.ready.remove(seq).expect("expiry times are only kept for ready messages");
             self.base.exits().dead_letter(message.log_ref, Reason::Expired, message.failed, modified);
         }
@@ -416,7 +439,7 @@ impl QueueMachine {
             return;
         }
         self.deliver_to_consumers(out);
-        if self.base.consumers.has_unnotified() && !self.ready.is_empty() {
+        if self.base.consumers.has_unnotified() && self.has_next() {
             let sessions = &self.base.sessions;
             self.base.consumers.notify_more_waits(|consumer| {
                 out.push(more_waits_effect(sessions[consumer.session].id, consumer.attach.consumer));
@@ -426,10 +449,19 @@ impl QueueMachine {
 
     #[inline]
     fn deliver_to_consumers(&mut self, out: &mut Vec<Effect>) {
-        while self.base.consumers.any_credit()
-            && let Some((seq, message)) = self.ready.pop()
-        {
-            let (slot, consumer) = self.base.consumers.deliver(message.log_ref.len).expect("a consumer has credit");
+        while self.base.consumers.any_credit() {
+            let (seq, message, delivered) = if let Some((seq, message)) = self.take_next() {
+                (seq, message, self.base.consumers.deliver(message.log_ref.len))
+            } else if !self.ready.is_empty()
+                && let Some(rotation) = self.base.consumers.bring_mover_forward()
+                && let Some((seq, message)) = self.ready.pop()
+            {
+                // An operator also moves messages that their message groups hold up, or none could be picked out.
+                (seq, message, self.base.consumers.deliver_in(rotation, message.log_ref.len))
+            } else {
+                return;
+            };
+            let (slot, consumer) = delivered.expect("a consumer has credit");
             let unacked = Unacked::new(message, consumer.session, slot, consumer.last_id);
             out.push(self.deliver(seq, &unacked));
             self.delivered_to_consumer(seq, unacked);
@@ -448,7 +480,7 @@ impl QueueMachine {
                 self.next_timeout_ms = next_timeout_ms;
             }
         }
-        self.attribute_index.mark_not_ready(seq);
+        self.attribute_index.mark_delivered(seq);
         self.base.totals.delivered += 1;
         self.base.totals.redelivered += u64::from(unacked.acquired > 0);
         self.add_unacked(seq, unacked);
@@ -456,7 +488,7 @@ impl QueueMachine {
 
     /// Records that a basic.get has taken a message from the ready ones.
     pub(super) fn delivered_to_get(&mut self, seq: u64, unacked: Unacked, no_ack: bool) {
-        self.attribute_index.mark_not_ready(seq);
+        self.attribute_index.mark_delivered(seq);
         self.base.totals.got += 1;
         self.base.totals.redelivered += u64::from(unacked.acquired > 0);
         if no_ack {

@@ -7,6 +7,7 @@
 //! A delivery is sent early only if the next leader can find out about it (see `handover.rs`). In the committed machine:
 //! - the message is ready, so its publish and any earlier requeue are committed;
 //! - it is within the lease;
+//! - no message of its message group comes before it or is unsettled, so none of them can be delivered again after it;
 //! - the consumer, or the session of a basic.get, is known.
 //!
 //! A classic queue also *speculates*: it sends a consumer a message whose publish is not committed, if both sessions
@@ -25,7 +26,7 @@ use warren_proto::record::{self, Exit, SessionId};
 use super::QueueMachine;
 use super::handover::LEASE_MAX;
 use crate::base::entries::apply_batches;
-use crate::base::{Effect, Kind, LogRef, MessageMachine as _, Rules as _};
+use crate::base::{Base, Effect, Kind, LogRef, MessageMachine as _, Rules as _};
 
 /// A leader sends early deliveries only for this long after a commit or a confirmation has shown that it leads. It is half
 /// of the usual silence after which the other nodes elect a new leader, so one that was frozen or cut off has stopped by then.
@@ -48,6 +49,8 @@ struct Uncommitted {
     taken: u64,
     /// How many messages were still ready, for the reply to a basic.get.
     ready: u64,
+    /// The version of the settings, which decide the order of deliveries.
+    config_version: u64,
 }
 
 /// A copy of a queue's machine that runs ahead of the commit. Valid for one term.
@@ -133,7 +136,8 @@ impl Preview {
         let mut effects = std::mem::take(&mut self.effects);
         for effect in effects.drain(..) {
             let Some(at) = effect.log_ref() else { continue };
-            let (payload, is_immediate) = (self.payload(at), at.index == index);
+            let payload = self.payload(at).filter(|_| self.machine.allows_speculation());
+            let is_immediate = at.index == index;
             self.uncommitted.push_back(Uncommitted {
                 effect,
                 payload,
@@ -141,6 +145,7 @@ impl Preview {
                 is_uncounted: !is_immediate,
                 taken,
                 ready,
+                config_version: self.machine.base.config_version,
             });
         }
         self.effects = effects;
@@ -298,6 +303,10 @@ impl Uncommitted {
         let Effect::Deliver { session, consumer, seq, acquired, is_early, log_ref, .. } = &mut delivery else {
             return None;
         };
+        let is_independent = committed.message_groups().is_none_or(|groups| groups.is_independent(*seq));
+        if !is_independent || self.config_version != committed.base.config_version {
+            return None;
+        }
         *is_early = true;
         if committed.ready.is_unused_within(*seq, LEASE_MAX) {
             let is_allowed = *acquired == 0 && committed.base.attached(*session, *consumer)?.speculates;
@@ -327,10 +336,17 @@ impl QueueMachine {
     }
 
     /// A queue that refuses messages when it is full does not speculate: the next leader could refuse a message that
-    /// a consumer has got, and its publisher would send it again unmarked.
+    /// a consumer has got, and its publisher would send it again unmarked. Nor does one that remembers keys: a lost publish
+    /// leaves none, so a consumer could get its repeat too. Nor does one with message groups, where the repeat would be
+    /// delivered while a consumer holds the lost message.
     #[inline]
     fn allows_speculation(&self) -> bool {
-        self.base.config.kind == Kind::Classic && !self.base.config.settings.refuses_when_full()
+        let Base { config, recent_keys, .. } = &self.base;
+        config.kind == Kind::Classic
+            && !config.settings.refuses_when_full()
+            && config.settings.grouping.is_none()
+            && config.settings.key_cache.is_none()
+            && recent_keys.is_empty()
     }
 
     /// Whether this is a classic queue with a waiting consumer, and its lease does not allow speculation yet. That part
@@ -346,7 +362,7 @@ impl QueueMachine {
     /// Whether a preview could deliver the next published message at once.
     #[inline]
     pub fn may_speculate(&self) -> bool {
-        self.lease.speculates && self.ready.is_empty() && self.base.consumers.len() > 0
+        self.lease.speculates && self.allows_speculation() && self.ready.is_empty() && self.base.consumers.len() > 0
     }
 }
 

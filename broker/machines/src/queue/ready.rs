@@ -249,6 +249,24 @@ impl Ready {
         Some((seq, message))
     }
 
+    /// Like [`Ready::pop`], but passes over the messages of the default priority.
+    pub(super) fn pop_other(&mut self) -> Option<(u64, Message)> {
+        let (seq, message) = self.others.values_mut().rev().find_map(Level::pop)?;
+        self.len -= 1;
+        self.bytes -= u64::from(message.log_ref.len);
+        Some((seq, message))
+    }
+
+    /// Moves all messages of the default priority to the sparse part, where they can be taken and requeued in any order.
+    pub(super) fn make_sparse(&mut self) {
+        self.base.skip_to(self.base.next_seq);
+    }
+
+    /// The lowest number in the sparse part of the default priority.
+    pub(super) fn first_sparse(&self) -> Option<u64> {
+        self.base.sparse().next().map(|(seq, _)| seq)
+    }
+
     fn pop_highest(&mut self) -> Option<(u64, Message)> {
         let base = self.default_priority;
         let highest = self.others.iter_mut().rev().find(|(_, level)| level.len() > 0);

@@ -1,6 +1,9 @@
 //! A queue's part of a snapshot: see `base/snapshot.rs`.
 
+use warren_proto::version;
+
 use super::attribute_index::Attributes;
+use super::message_groups::MessageGroups;
 use super::ready::Level;
 use super::{QueueMachine, Unacked};
 use crate::base::snapshot::{Error, Positions, Reader, Writer, ensure};
@@ -17,6 +20,10 @@ impl QueueMachine {
         }));
         out.list(self.attribute_index.iter());
         out.list(self.attribute_index.all_modified().iter());
+        if self.base.stamp().version >= version::MESSAGE_GROUPS {
+            out.put(self.message_groups().is_some());
+            self.message_groups().into_iter().for_each(|groups| groups.write(out));
+        }
     }
 
     pub(super) fn read_all(&mut self, input: &mut Reader<'_>) -> Result<(), Error> {
@@ -24,7 +31,24 @@ impl QueueMachine {
         (self.lease.messages, self.lease.speculates, self.doubted_term, self.handover) = input.take()?;
         self.read_messages(input)?;
         self.read_holders(input)?;
-        self.read_attributes(input)
+        self.read_attributes(input)?;
+        if self.base.stamp().version >= version::MESSAGE_GROUPS {
+            self.read_message_groups(input)?;
+        }
+        Ok(())
+    }
+
+    fn read_message_groups(&mut self, input: &mut Reader<'_>) -> Result<(), Error> {
+        self.attribute_index.set_grouping(None);
+        if !input.take::<bool>()? {
+            return Ok(());
+        }
+        let settings = self.base.config.settings.grouping.as_deref().ok_or(Error::Invalid("message groups"))?;
+        let may_be_member = |seq| seq < self.ready.next_seq() && self.ready.was_delivered(seq) && self.has_message(seq);
+        let groups =
+            MessageGroups::read(settings.clone(), input, |seq| may_be_member(seq).then(|| self.ready.contains(seq)))?;
+        self.attribute_index.message_groups = Some(Box::new(groups));
+        Ok(())
     }
 
     /// Writes the messages that no session holds.

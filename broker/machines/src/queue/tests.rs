@@ -2,6 +2,7 @@
 
 mod early;
 mod generate;
+mod message_groups;
 mod model;
 mod modified;
 mod properties;
@@ -28,20 +29,27 @@ const EXPIRED_MAX: usize = Bounds::DEFAULT.expired_max;
 #[test]
 fn the_machine_answers_as_the_scripts_say() {
     let files = "deliver settle sessions end limits outcomes retry expiry dead_letters \
-                 priorities single_active timeouts configure allowances link_credit handover";
+                 priorities single_active timeouts configure allowances link_credit handover \
+                 message_groups recent_keys";
     files.split(' ').for_each(|name| table::check_file(&format!("queue/tests/cases/{name}.txt")));
 }
 
-fn push_own(_: &mut BatchWriter, words: &[&str]) {
-    panic!("no command {:?}", words[0]);
+/// `purge-group [KEY]`
+fn push_own(batch: &mut BatchWriter, words: &[&str]) {
+    assert_eq!(words[0], "purge-group", "no such command");
+    batch.push(&Command::Call { offset: 0, payload: &[], request: words.get(1).unwrap_or(&"").as_bytes() });
 }
 
-fn describe_own(_: &ReplyKind) -> Option<String> {
-    None
+fn describe_own(kind: &ReplyKind) -> Option<String> {
+    let ReplyKind::Answer(has_more) = kind else { return None };
+    Some(if **has_more == [0] { "done" } else { "more are left" }.to_owned())
 }
 
-fn summary(_: &QueueMachine) -> String {
-    String::new()
+fn summary(machine: &QueueMachine) -> String {
+    let groups = machine.list_message_groups(9).largest.into_iter();
+    let groups = groups.map(|group| format!(", '{}' {}+{}", group.key, group.ready, group.unsettled));
+    let keys = Some(machine.base.recent_keys.len()).filter(|len| *len > 0).map(|len| format!(", keys {len}"));
+    groups.chain(keys).collect()
 }
 
 #[test]
@@ -215,7 +223,7 @@ fn check_unacked(machine: &QueueMachine) {
         consumers.len(),
         machine.base.sessions.iter().map(|(_, session)| session.consumers.len()).sum::<usize>()
     );
-    assert_eq!(machine.base.consumers.len(), consumers.iter().filter(|(_, consumer)| !consumer.cancelled).count());
+    assert_eq!(machine.base.consumers.len(), consumers.iter().filter(|(_, consumer)| consumer.is_counted()).count());
     let rotation: Vec<u32> = machine.base.consumers.rotation().collect();
     assert_eq!(rotation.len(), machine.base.consumers.rotation_len());
     for (slot, consumer) in &consumers {
@@ -239,7 +247,7 @@ fn check_unacked(machine: &QueueMachine) {
     let priorities: Vec<i64> = rotation.iter().map(|slot| machine.base.consumers.get(*slot).attach.priority).collect();
     assert!(priorities.is_sorted_by(|before, after| before >= after));
     assert!(
-        machine.ready.is_empty() || rotation.is_empty() || machine.has_expired_left() || machine.handover.is_some(),
+        !machine.has_next() || rotation.is_empty() || machine.has_expired_left() || machine.handover.is_some(),
         "a message is ready although a consumer has credit"
     );
 }

@@ -7,7 +7,8 @@
 //! an array, a table or a decimal.
 
 use super::weighted_targets::{Rank, WeightedTargets};
-use super::{InvalidArguments, InvalidBinding, RoutingInput, Target, erlang_hash, term};
+use super::{InvalidArguments, InvalidBinding, RoutingInput, Target, erlang_hash};
+use crate::types::term;
 use crate::types::{Properties, Table, Value};
 
 /// The highest weight of a binding. Low enough that the sum of all weights fits in 64 bits.

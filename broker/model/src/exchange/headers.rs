@@ -8,7 +8,8 @@ use std::sync::Arc;
 
 use imbl::OrdMap;
 
-use super::{InvalidBinding, Target, Targets, Work, term};
+use super::{InvalidBinding, Target, Targets, Work};
+use crate::types::term;
 use crate::types::{ShortStr, Table, Value};
 
 /// All distinct sets of binding arguments, each with its targets.

@@ -5,7 +5,8 @@ use std::sync::Arc;
 use imbl::OrdMap;
 
 use super::selector::Selector;
-use super::{InvalidBinding, Target, Targets, Work, term};
+use super::{InvalidBinding, Target, Targets, Work};
+use crate::types::term;
 use crate::types::{Table, Value};
 
 /// The binding argument with the selector.

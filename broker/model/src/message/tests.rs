@@ -1,6 +1,8 @@
 use warren_proto::queue::Death;
 use warren_proto::record::Publish;
 
+use bytes::BytesMut;
+
 use super::*;
 
 fn payload(properties: &[u8], annotations: &[u8]) -> BytesMut {
@@ -146,4 +148,25 @@ fn redeliveries_have_delivery_counts() {
     assert_eq!((count(&once, "x-acquired-count"), count(&once, "x-delivery-count")), (Some(1), None));
     let twice = redelivery(&once, 2, 1);
     assert_eq!((count(&twice, "x-acquired-count"), count(&twice, "x-delivery-count")), (Some(2), Some(1)));
+}
+
+#[test]
+fn a_message_groups_key_is_a_bounded_text() {
+    let key = |value: Value| {
+        let properties = Properties { headers: Some(Table(vec![("k".into(), value)])), ..Properties::default() };
+        group_key::GroupBy::Header("k".into()).key(&payload(&properties.to_bytes(), &[]))
+    };
+    for (value, text) in [
+        (Value::I8(7), "7"),
+        (Value::I64(7), "7"),
+        ("7".into(), "7"),
+        (Value::Bool(true), "true"),
+        (Value::Void, ""),
+        (Value::ByteArray(Bytes::from_static(b"a\xff")), "a\\xff"),
+    ] {
+        assert_eq!(&*key(value), text);
+    }
+    let [one, other] = ["1", "2"].map(|end| key(format!("a{}{end}", "\u{e9}".repeat(9_000)).into()));
+    assert!(one != other && one.len() <= 128 && one.starts_with("a\u{e9}"), "{one}");
+    assert_eq!(group_key::group_key(one.as_bytes()), one, "an operator can name it");
 }

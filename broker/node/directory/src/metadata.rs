@@ -120,7 +120,7 @@ impl MetadataClient {
     /// where `submit` would fail.
     pub fn ask(&self, change: Change) -> oneshot::Receiver<Outcome> {
         let (answer, outcome) = oneshot::channel();
-        if let Err(refusal) = change.check_size() {
+        if let Err(refusal) = change.check_size().and_then(|()| change.check_version(self.view.catalog().version())) {
             // The receiver is still here, so this cannot fail.
             let _ = answer.send(Outcome::Refused(refusal));
             return outcome;

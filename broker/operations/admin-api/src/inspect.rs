@@ -170,6 +170,21 @@ pub struct FindingRow {
     pub advice: String,
 }
 
+/// One message group of a queue.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct MessageGroupRow {
+    /// Empty for the messages without a key.
+    pub key: String,
+    pub ready: u64,
+    /// Delivered, or waiting for a delayed retry.
+    pub unsettled: u64,
+    /// The age of its oldest message, in seconds.
+    pub oldest_age_s: u64,
+    /// The tag of the consumer that holds its oldest unacknowledged message, `basic.get`, or nothing.
+    pub consumer: String,
+}
+
 /// One effective setting of a queue, and its source.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]

@@ -39,8 +39,8 @@ pub use self::columns::Front;
 pub use self::deprecated::{deprecated, is_permitted};
 pub use self::failure::{Cause, Failure};
 pub use self::inspect::{
-    BrowsedRow, DeadLetterGroup, DeadLettersRow, EventRow, FindingRow, FirstDeath, MessageRow, OverruledRow, ReplayRow,
-    ReplayState, Scan, SettingRow, Severity,
+    BrowsedRow, DeadLetterGroup, DeadLettersRow, EventRow, FindingRow, FirstDeath, MessageGroupRow, MessageRow,
+    OverruledRow, ReplayRow, ReplayState, Scan, SettingRow, Severity,
 };
 pub use self::join::{JoinedRow, MemberRow, NoAddress};
 pub use self::migration::{MigrationRow, MovedRow, PAUSE_MS_DEFAULT};

@@ -7,7 +7,7 @@ pub const QUEUES: &str = "name durable auto_delete exclusive arguments type poli
     messages_ready_ram messages_unacknowledged_ram message_bytes message_bytes_ready message_bytes_unacknowledged \
     message_bytes_persistent message_bytes_ram head_message_timestamp disk_reads disk_writes consumers \
     consumer_utilisation consumer_capacity memory state crash_reason leader members online mirror_pids \
-    synchronised_mirror_pids slave_pids synchronised_slave_pids delivery_limit counts_from balance";
+    synchronised_mirror_pids slave_pids synchronised_slave_pids delivery_limit counts_from balance message_groups";
 
 pub const UNRESPONSIVE_QUEUES: &str = "name durable auto_delete arguments pid";
 

@@ -11,7 +11,8 @@ use super::{Cause, Failure, Request};
 fn signature(verb: &str) -> Option<&'static str> {
     Some(match verb {
         "delete_queue" => "vhost queue [if_empty:boolean] [if_unused:boolean] [force:boolean]",
-        "purge_queue" | "force_shrink_member_to_current_member" => "vhost queue",
+        "purge_queue" => "vhost queue [message_group]",
+        "force_shrink_member_to_current_member" => "vhost queue",
         "discard_ended_queue" => "vhost id",
         "resume_queue" => "vhost queue [skip_entry:number]",
         "delete_member" => "vhost queue node",

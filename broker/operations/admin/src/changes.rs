@@ -36,12 +36,15 @@ impl Admin {
         }
     }
 
-    pub(super) async fn purge(&self, vhost: &str, name: &str) -> Rows {
+    pub(super) async fn purge(&self, vhost: &str, name: &str, message_group: Option<&str>) -> Rows {
         self.check_moved(vhost)?;
         let queue = self.queue(vhost, name, Cause::Invalid)?;
         if queue.kind == Kind::Stream {
             let text = format!("queue.purge not supported by stream queues {}", queue.resource());
             return Err(Failure::refused(text));
+        }
+        if let Some(key) = message_group {
+            return self.purge_message_group(&queue, key).await;
         }
         match ask_queue(self.directory.clone(), queue.group, &Command::Purge).await {
             Some(Reply::Purged(_)) => Ok(Vec::new()),

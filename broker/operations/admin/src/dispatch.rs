@@ -109,12 +109,13 @@ impl Admin {
             }
             "list_exchanges" => self.list_exchanges(request).boxed(),
             "list_bindings" => rows(self.list_bindings(vhost)),
-            "purge_queue" => self.purge(vhost, queue).boxed(),
+            "purge_queue" => self.purge(vhost, queue, request.optional("message_group")).boxed(),
+            "list_message_groups" => self.list_message_groups(request).boxed(),
             "delete_queue" => self.delete_queue(request).boxed(),
             "list_ended_queues" => self.list_ended_queues(request).boxed(),
             "discard_ended_queue" => self.discard_ended_queue(vhost, request.name("id")).boxed(),
             "peek" => self.peek(vhost, queue, request.parse("position")?).boxed(),
-            "explain_queue" => self.explain_queue(vhost, queue).boxed(),
+            "explain_queue" => self.explain_queue(vhost, queue, !request.is_set("hides_keys")).boxed(),
             "list_queue_settings" => rows(self.list_queue_settings(vhost, queue)?),
             "route_message" => rows(self.route(request)?),
             "list_messages" => {

@@ -6,6 +6,7 @@ use warren_directory::statistics::{QueueMetrics, RowKind, Spans};
 use warren_machines::base::{Balance, Losses};
 use warren_machines::metadata::arguments::{Arguments, Overflow};
 use warren_machines::metadata::{Kind, Queue};
+use warren_machines::queue::ListedMessageGroup;
 use warren_proto::record::Exit;
 
 use super::definitions::arguments::to_json;
@@ -59,6 +60,8 @@ struct QueueDiagnostics {
     cut_off: Vec<String>,
     losses: Losses,
     balance: Option<Balance>,
+    /// If all ready messages wait behind unsettled ones: the largest message groups that do, as far as the caller may know.
+    held_up: Option<Vec<ListedMessageGroup>>,
 }
 
 /// Formats a number with thousands separators: 1,234,567.
@@ -244,6 +247,11 @@ fn add_pace(diagnostics: &QueueDiagnostics, findings: &mut Vec<FindingRow>) {
             format!("Nobody consumes: {} and the queue has no consumer", messages(ready, "wait")),
             "Start a consumer, or look why it lost its connection",
         ),
+        (ready, _) if let Some(held_up) = &diagnostics.held_up => add(
+            if is_moving { Severity::Info } else { Severity::Warning },
+            format!("{} behind the unsettled ones of message groups{}", messages(ready, "wait"), holders(held_up)),
+            "More consumers would not help: see list_message_groups, and the setting message-group-concurrency",
+        ),
         (ready, _)
             if full.len() == active.len() && !is_moving && full.iter().any(|consumer| consumer.lacks_link_credit) =>
         {
@@ -310,6 +318,19 @@ fn add_pace(diagnostics: &QueueDiagnostics, findings: &mut Vec<FindingRow>) {
     }
 }
 
+/// What the first few of these message groups wait for, as the end of a sentence.
+fn holders(held_up: &[ListedMessageGroup]) -> String {
+    let waiting = held_up.iter().filter(|group| group.ready > 0 && group.unsettled > 0).take(3);
+    String::from_iter(waiting.map(|ListedMessageGroup { key, ready, consumer, .. }| {
+        let cause = match consumer.as_deref() {
+            None => "a delayed retry".to_owned(),
+            Some("") => "a client that has used basic.get".to_owned(),
+            Some(tag) => format!("consumer '{tag}'"),
+        };
+        format!("; {} of '{key}' for {cause}", grouped(*ready))
+    }))
+}
+
 /// The balance in a sentence.
 fn sum_up(&Balance { taken_in, waiting, unsettled, on_its_way, gone }: &Balance) -> String {
     let reasons = gone.iter().filter(|(_, count)| *count > 0);
@@ -371,8 +392,9 @@ fn settings(queue: &Queue) -> Vec<SettingRow> {
 }
 
 impl Admin {
-    /// Also explains the delayed exchange and the oldest ended queue that have this name.
-    pub(super) async fn explain_queue(&self, vhost: &str, name: &str) -> Rows {
+    /// Also explains the delayed exchange and the oldest ended queue that have this name. The keys of message groups
+    /// are parts of messages, so not every caller may see them.
+    pub(super) async fn explain_queue(&self, vhost: &str, name: &str, shows_keys: bool) -> Rows {
         let catalog = self.catalog();
         let delays = catalog.exchange(vhost, name).and_then(|exchange| catalog.queue_by_group(exchange.delay_group()?));
         let ended = catalog.ended_queues(vhost).find(|queue| *queue.name == *name);
@@ -385,7 +407,12 @@ impl Admin {
             (ended, Severity::Warning, "A deleted queue of this name still hands on dead letters", waits),
         ] {
             let Some(queue) = queue else { continue };
-            let diagnostics = self.diagnostics_of(queue).await;
+            let mut diagnostics = self.diagnostics_of(queue).await;
+            if diagnostics.ready > 0
+                && let Ok(list) = self.message_groups(queue, if shows_keys { 20 } else { 0 }).await
+            {
+                diagnostics.held_up = list.is_held_up.then_some(list.largest);
+            }
             // The findings about consumers do not apply to a hidden queue.
             if !queue.is_hidden() || !diagnostics.has_leader || diagnostics.quorum_loss.is_some() {
                 found.extend(findings(&diagnostics));

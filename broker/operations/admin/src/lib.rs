@@ -62,6 +62,7 @@ pub mod log_level;
 pub mod log_line;
 mod logins;
 mod members;
+mod message_groups;
 mod migration;
 mod node;
 mod nodes;

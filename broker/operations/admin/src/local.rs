@@ -8,6 +8,7 @@ use warren_directory::directory::Inbound;
 pub use warren_directory::directory::Replica;
 use warren_directory::statistics::{RowKind, Spans};
 use warren_machines::backup::Ask;
+use warren_machines::queue::MessageGroupList;
 use warren_proto::record::SessionId;
 
 use super::browse::Projection;
@@ -69,6 +70,8 @@ pub(super) enum Question {
     Migration { vhost: String },
     /// Asks the node to scan a queue's messages if it leads the queue. [`Projection`] selects the kind of result.
     Browse { group: u64, scan: Scan, projection: Projection },
+    /// Asks for the largest message groups of a queue: one row if the node leads it.
+    MessageGroups { group: u64, count: usize },
     /// Tells the node to perform this encoded request with a protocol's verb. A failure has no rows.
     Protocol { request: String },
     /// Asks those of these queues that the node leads to perform a step of a backup: one row for each.
@@ -140,6 +143,9 @@ impl Admin {
                 Vec::new()
             }
             Question::Browse { group, scan, projection } => self.browse_here(*group, scan, *projection).await,
+            Question::MessageGroups { group, count } => {
+                self.query_here::<MessageGroupList>(*group, count).await.iter().map(json).collect()
+            }
             Question::Protocol { request } => {
                 let Ok(request) = Request::decode(request) else { return Vec::new() };
                 let Some(Ok(handling)) = self.handle_for_protocol(&request) else { return Vec::new() };

@@ -52,7 +52,7 @@ impl Admin {
         self.read_all(Question::Protocol { request: request.encode() }).await
     }
 
-    /// Asks a protocol's machine. `None` unless this node leads its queue.
+    /// Asks a queue's machine. `None` unless this node leads its queue.
     pub async fn query_here<T: DeserializeOwned>(&self, group: u64, question: &(impl Serialize + Sync)) -> Option<T> {
         let (answer_tx, answer) = oneshot::channel();
         // The mailbox bound can be ignored: one message per admin call.
@@ -68,7 +68,7 @@ impl Admin {
         Some(warren_admin_api::json::read::<BrowsedRow>(rows.first()?).ok()?.messages.into_iter().next())
     }
 
-    /// Calls a protocol's machine on any node, and returns its answer.
+    /// Calls a queue's machine on any node, and returns its answer.
     pub async fn call_machine(&self, group: u64, request: &[u8]) -> Result<bytes::Bytes, Failure> {
         match ask_queue(self.directory.clone(), group, &Command::Call { offset: 0, payload: &[], request }).await {
             Some(Reply::Answer(answer)) => Ok(answer),

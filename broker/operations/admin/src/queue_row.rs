@@ -168,6 +168,7 @@ impl<'a> QueueRow<'a> {
         row.put("balance", ShownBalance(metrics.balance));
         row.put("messages_delayed", gauges.messages_delayed);
         row.put("messages_dlx", gauges.messages_dlx);
+        row.put("message_groups", gauges.message_groups);
         row.put("messages_persistent", if_durable(metrics.lengths.now.messages));
         row.put("messages_ram", gauges.messages_ram);
         row.put("message_bytes", gauges.message_bytes());

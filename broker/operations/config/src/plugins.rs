@@ -27,7 +27,7 @@ pub const BUILT_IN: [(&str, &str); 30] = [
     ("rabbitmq_jms_topic_exchange", "Exchanges of type x-jms-topic"),
     ("rabbitmq_management", "Management"),
     ("rabbitmq_management_agent", "Management of this node"),
-    ("rabbitmq_message_deduplication", "De-duplication of messages in queues"),
+    ("rabbitmq_message_deduplication", "De-duplication of messages"),
     ("rabbitmq_mqtt", "MQTT"),
     ("rabbitmq_peer_discovery_common", "Peer discovery"),
     ("rabbitmq_peer_discovery_k8s", "Peer discovery among the pods of a StatefulSet"),

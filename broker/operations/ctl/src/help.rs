@@ -9,7 +9,7 @@ const EVERYDAY: &str = "cluster_status list_queues explain_queue list_connection
 const TOPICS: [(&str, &str); 14] = [
     (
         "queues",
-        "list_queues explain_queue list_queue_settings peek declare_queue purge_queue delete_queue replay_messages \
+        "list_queues explain_queue list_queue_settings list_message_groups peek declare_queue purge_queue delete_queue replay_messages \
          list_replays stop_replay list_unresponsive_queues resume_queue list_ended_queues discard_ended_queue",
     ),
     (

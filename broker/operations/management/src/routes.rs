@@ -233,10 +233,11 @@ static ROUTES: &[Route] = routes! {
     small GET "/warren/events" Monitoring verbs::all("list_events") "What happened in the cluster lately";
     small GET "/warren/warnings" Administrator verbs::all("list_warnings") "The latest warnings and errors in the log of each node that answers";
     heavy GET "/warren/queues" Management queue_table::queues "One screen of the queues, searched, sorted, and with what needs attention";
-    heavy GET "/warren/queues/{vhost}/{queue}/findings" Vhost verbs::all("explain_queue") "Why the messages of a queue move or do not";
+    heavy GET "/warren/queues/{vhost}/{queue}/findings" Vhost browsing::findings "Why the messages of a queue move or do not";
     small GET "/warren/queues/{vhost}/{queue}/settings" Vhost verbs::all("list_queue_settings") "The settings that a queue obeys, and where they come from";
 
     heavy GET "/warren/queues/{vhost}/{queue}/messages" Vhost browsing::browse "Messages of a queue, which stay as they are";
+    heavy GET "/warren/queues/{vhost}/{queue}/message-groups" Vhost browsing::message_groups "The largest message groups of a queue";
     heavy GET "/warren/queues/{vhost}/{queue}/dead-letters" Vhost browsing::origins "The dead letters in a queue by reason and origin";
     small POST "/warren/queues/{vhost}/{queue}/replay" Vhost replay::begin "Move messages back to where they died, or elsewhere";
     heavy GET "/warren/dead-letters" Management browsing::dead_letter_queues "The queues that dead letters go to";

@@ -115,7 +115,8 @@ impl Shared {
 /// on within `--stall` seconds after a fault was repaired.
 pub fn run(options: Options, out: &mut impl Write) -> Result<(), Error> {
     let runtime = super::runtime(options.threads)?;
-    let state = Mutex::default();
+    let message_groups = options.keys.filter(|_| options.message_groups).map_or(0, u64::from);
+    let state = Mutex::new(State { history: History { message_groups, ..History::default() }, ..State::default() });
     runtime.block_on(perform(&Arc::new(Shared { options, state }), out))
 }
 

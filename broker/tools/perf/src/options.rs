@@ -55,6 +55,15 @@ pub struct Options {
     /// Publish to queues with a length limit of 0, so that consumers get every message as a dead letter
     #[arg(long, conflicts_with_all = ["fanout", "topic_bindings", "calls", "drain", "check"])]
     pub dead_letters: bool,
+    /// Messages have the header `key`, with N values in turn
+    #[arg(long, value_name = "N", conflicts_with_all = ["protocol", "calls"], value_parser = clap::value_parser!(u32).range(1..))]
+    pub keys: Option<u32>,
+    /// The queues have a message group for each key, in strict order. With --check, that order is checked
+    #[arg(long, requires = "keys")]
+    pub message_groups: bool,
+    /// Keep each key in order without message groups: a consistent hash exchange, and queues with a single active consumer
+    #[arg(long, requires = "keys", conflicts_with_all = ["message_groups", "fanout", "topic_bindings", "dead_letters", "check"])]
+    pub hashed: bool,
     /// One client calls a service through a request queue and a reply queue, one call at a time and without confirms.
     /// Replies count as consumed, and their delivery latency is the round trip
     #[arg(long, requires = "delete", conflicts_with_all = [
@@ -245,8 +254,8 @@ impl Options {
         }
         if self.is_mqtt() {
             let is_for_queues = self.queue_type.is_some() || self.transient || self.drain || self.no_ack || self.calls;
-            if is_for_queues || self.exchange_type().is_some() {
-                return usage("MQTT has no queue types, exchanges, --drain, --no-ack or --calls");
+            if is_for_queues || self.keys.is_some() || self.exchange_type().is_some() {
+                return usage("MQTT has no queue types, exchanges, --keys, --drain, --no-ack or --calls");
             }
             if self.consumers > self.queues && (self.check || !self.consumers.is_multiple_of(self.queues)) {
                 return usage("with MQTT all --queues have the same number of --consumers, which is 1 for --check");
@@ -322,7 +331,9 @@ impl Options {
 
     /// The type of the exchange that publishers use; `None` for the default exchange.
     pub fn exchange_type(&self) -> Option<&'static str> {
-        if self.fanout { Some("fanout") } else { self.topic_bindings.and(Some("topic")) }
+        let kinds =
+            [(self.fanout, "fanout"), (self.topic_bindings.is_some(), "topic"), (self.hashed, "x-consistent-hash")];
+        kinds.into_iter().find_map(|(is_used, kind)| is_used.then_some(kind))
     }
 
     pub fn exchange_name(&self) -> ShortStr {

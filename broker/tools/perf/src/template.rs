@@ -3,9 +3,12 @@
 use bytes::BytesMut;
 use warren_client::CHANNEL;
 use warren_codec::amqp091::frame::FRAME_OVERHEAD;
-use warren_codec::amqp091::{Method, Properties, ShortStr, put_content, put_method};
+use warren_codec::amqp091::{Method, Properties, ShortStr, Table, Value, put_content, put_method};
 
 use super::options::{Options, STAMP_LEN};
+
+/// The header for `--keys`. Its value is a number of 32 bits.
+pub(super) const KEY: &str = "key";
 
 /// The publish timestamp at the start of a message body.
 pub(super) fn stamp_of(body: &[u8]) -> Option<u64> {
@@ -38,11 +41,13 @@ fn u64_of(bytes: &[u8]) -> Option<(u64, &[u8])> {
     Some((u64::from_be_bytes(*first), rest))
 }
 
-/// A pre-encoded publish with its content. Only the timestamp and the sequence number in its body change.
+/// A pre-encoded publish with its content. Only its key, and the timestamp and the sequence number in its body change.
 pub(super) struct Template {
     bytes: Box<[u8]>,
     /// The body's offset in the encoded publish; `None` if the body is too short for a timestamp and a sequence number.
     stamp_at: Option<usize>,
+    /// The key's offset, and the number of keys.
+    keys: Option<(usize, u32)>,
 }
 
 impl Template {
@@ -51,16 +56,19 @@ impl Template {
         let publish = Method::BasicPublish { exchange, routing_key, mandatory: false, immediate: false };
         put_method(&mut bytes, CHANNEL, &publish);
         let delivery_mode = Some(if options.persistent || options.check { 2 } else { 1 });
-        let properties = Properties { delivery_mode, ..Properties::default() }.to_bytes();
+        let headers = options.keys.map(|_| Table(vec![(KEY.into(), Value::I32(0))]));
+        let properties = Properties { headers, delivery_mode, ..Properties::default() }.to_bytes();
         // The header frame comes first, and the body frame's overhead without its end octet.
         let body_at = bytes.len() + (FRAME_OVERHEAD + 12 + properties.len()) + (FRAME_OVERHEAD - 1);
         put_content(&mut bytes, CHANNEL, &properties, &filler(options.size).into(), frame_max);
-        Self::of(&bytes, body_at, options.size)
+        // Only the delivery mode and the end octet follow the key in its frame.
+        let key_at = body_at - (FRAME_OVERHEAD - 1) - 2 - size_of::<u32>();
+        Self { keys: options.keys.map(|keys| (key_at, keys)), ..Self::of(&bytes, body_at, options.size) }
     }
 
     /// A template of these frames, in which a body of `size` bytes starts at `body_at`.
     pub(super) fn of(frames: &[u8], body_at: usize, size: usize) -> Self {
-        Self { bytes: frames.into(), stamp_at: (size >= STAMP_LEN).then_some(body_at) }
+        Self { bytes: frames.into(), stamp_at: (size >= STAMP_LEN).then_some(body_at), keys: None }
     }
 
     /// Appends a copy, and returns it.
@@ -69,6 +77,10 @@ impl Template {
         out.extend_from_slice(&self.bytes);
         if let Some(at) = self.stamp_at {
             out[start + at..][..STAMP_LEN].copy_from_slice([stamp, number].map(u64::to_be_bytes).as_flattened());
+        }
+        if let Some((at, keys)) = self.keys {
+            let key = (number % u64::from(keys)) as u32;
+            out[start + at..][..size_of::<u32>()].copy_from_slice(&key.to_be_bytes());
         }
         &mut out[start..]
     }

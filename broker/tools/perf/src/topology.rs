@@ -4,6 +4,7 @@ use warren_client::{Connection, Result, methods};
 use warren_codec::amqp091::{Method, ShortStr, Table};
 
 use crate::Options;
+use crate::template::KEY;
 
 /// The maximum number of routing keys that a topic publisher cycles through: more than a broker's route cache is likely
 /// to hold.
@@ -16,7 +17,8 @@ const BINDINGS_AT_ONCE: usize = 100;
 pub(super) async fn declare(control: &mut Connection, options: &Options) -> Result<u64> {
     let exchange = options.exchange_name();
     if let Some(kind) = options.exchange_type() {
-        let declared = (kind, (!options.transient, false, false), Table::new());
+        let arguments = Table::from_iter(options.hashed.then(|| ("hash-header".into(), KEY.into())));
+        let declared = (kind, (!options.transient, false, false), arguments);
         control.call(&methods::exchange_declaration(&exchange, Some(declared))).await?;
     }
     let waiting = declare_queues(control, options, options.drain).await?;
@@ -36,10 +38,12 @@ pub(super) async fn declare(control: &mut Connection, options: &Options) -> Resu
     let binding = |index: u32| {
         // The last word of a topic's binding key alternates between a literal, `*` and `#`.
         let key = options.topic_bindings.map(|_| format!("perf.{index}.{}", ["event", "*", "#"][index as usize % 3]));
+        // That of a hash exchange is a weight.
+        let key = key.or_else(|| options.hashed.then(|| "100".to_owned()));
         let queue = options.queue_name(index % options.queues);
         methods::queue_binding(&queue, &exchange, ShortStr::cut(&key.unwrap_or_default()))
     };
-    let count = if options.fanout { options.queues } else { options.topic_bindings.unwrap_or(0) };
+    let count = if options.fanout || options.hashed { options.queues } else { options.topic_bindings.unwrap_or(0) };
     for first in (0..count).step_by(BINDINGS_AT_ONCE) {
         let batch: Vec<Method> = (first..count).take(BINDINGS_AT_ONCE).map(binding).collect();
         batch.iter().for_each(|binding| control.send(binding));
@@ -61,7 +65,12 @@ pub(super) async fn declare_queues(control: &mut Connection, options: &Options, 
 }
 
 fn arguments(options: &Options) -> Table {
-    Table::from_iter(options.queue_type.map(|kind| ("x-queue-type".into(), kind.as_str().into())))
+    let arguments = [
+        options.queue_type.map(|kind| ("x-queue-type".into(), kind.as_str().into())),
+        options.message_groups.then(|| ("x-message-group-by".into(), format!("header:{KEY}").into())),
+        options.hashed.then(|| ("x-single-active-consumer".into(), true.into())),
+    ];
+    arguments.into_iter().flatten().collect()
 }
 
 pub(super) fn declaration(options: &Options, queue: u32, passive: bool) -> Method {

@@ -2,11 +2,13 @@
 //! setting that it determines, and how operators see that setting.
 
 use serde_json::Value as Json;
+use warren_model::message::deduplication::{self, KeyCache};
 use warren_model::name::RoutingKey;
 use warren_model::types::short_str::LEN_MAX;
 use warren_model::types::{Table, Value};
+use warren_proto::version;
 
-use super::{Arguments, DeadLetterStrategy, DelayedRetry, Kind, LeaderLocator, Overflow};
+use super::{Arguments, DeadLetterStrategy, DelayedRetry, Grouping, Kind, LeaderLocator, Overflow};
 use crate::metadata::policy::{Definition, checks};
 
 /// The arguments and policy keys of RabbitMQ 4.3 and its plugins, plus the mirroring keys of older versions. Arguments
@@ -140,6 +142,34 @@ pub(super) static KEYS: &[Key] = &[
         .argument(CQ, super::boolean)
         .read(ALL, |to, given| to.deduplicates = given.is_true())
         .show(19, |from, _| from.deduplicates.then_some(Json::Bool(true))),
+    key(deduplication::TTL)
+        .since(version::MESSAGE_GROUPS)
+        .argument(CQ, |value, table| super::key_cache(deduplication::TTL, value, table))
+        .read(CQ, |to, given| to.key_cache = given.key_cache().filter(|_| to.deduplicates))
+        .show(24, |from, _| from.key_cache.as_ref()?.ttl_ms.map(Json::from)),
+    key(deduplication::SIZE)
+        .since(version::MESSAGE_GROUPS)
+        .argument(CQ, |value, table| super::key_cache(deduplication::SIZE, value, table))
+        .show(25, |from, _| Some(from.key_cache.as_ref()?.len_max.into())),
+    key(deduplication::HEADER)
+        .since(version::MESSAGE_GROUPS)
+        .argument(CQ, |value, table| super::key_cache(deduplication::HEADER, value, table))
+        .show(26, |from, _| Some(Json::from(&*from.key_cache.as_ref()?.header))),
+    key(super::GROUP_BY)
+        .since(version::MESSAGE_GROUPS)
+        .argument(ALL, super::group_by)
+        .policy(
+            CQ,
+            checks::group_by,
+            "message group key. Must be one of: routing-key, header:NAME, correlation-id, user-id, group-id",
+        )
+        .read(CQ, |to, given| to.grouping = given.grouping())
+        .show(27, |from, _| Some(from.grouping.as_ref()?.by.to_string().into())),
+    key(GROUP_CONCURRENCY)
+        .since(version::MESSAGE_GROUPS)
+        .argument(ALL, super::group_concurrency)
+        .policy(CQ, checks::natural, "message group concurrency. Must be a positive integer, or 0 for no limit")
+        .show(28, |from, _| Some(from.grouping.as_ref()?.concurrency.into())),
     key("x-queue-leader-locator")
         .argument(ALL, super::leader_locator)
         .policy(ALL, checks::locator, "queue leader locator value")
@@ -168,6 +198,7 @@ pub(super) static KEYS: &[Key] = &[
         .show(23, |from, _| from.target_group_size.map(Json::from)),
 ];
 
+const GROUP_CONCURRENCY: &str = "x-message-group-concurrency";
 /// The default delivery limit of quorum queues.
 const DELIVERY_LIMIT_DEFAULT: u32 = 20;
 
@@ -193,6 +224,8 @@ type Show = fn(&Arguments, Kind) -> Option<Json>;
 pub(super) struct Key {
     /// The key's name. An argument's name begins with `x-`, and its policy key is the name without that prefix.
     pub(super) name: &'static str,
+    /// The format version from which on the key means something.
+    pub(super) since: u16,
     argument: Option<(Kinds, Check)>,
     policy: Option<PolicyRule>,
     operator: Option<Merge>,
@@ -210,10 +243,15 @@ pub(crate) struct PolicyRule {
 }
 
 const fn key(name: &'static str) -> Key {
-    Key { name, argument: None, policy: None, operator: None, read: None, show: None }
+    Key { name, since: version::FIRST, argument: None, policy: None, operator: None, read: None, show: None }
 }
 
 impl Key {
+    const fn since(mut self, version: u16) -> Self {
+        self.since = version;
+        self
+    }
+
     /// Allows the key as an argument for these queue types, validated by `check`. Other types refuse it.
     const fn argument(mut self, kinds: Kinds, check: Check) -> Self {
         self.argument = Some((kinds, check));
@@ -266,6 +304,11 @@ pub(crate) fn policy_rule(key: &str) -> Option<PolicyRule> {
     KEYS.iter().find(|known| policy_key(known.name) == key)?.policy
 }
 
+/// The format version that a policy with this key needs.
+pub(crate) fn policy_key_since(key: &str) -> u16 {
+    KEYS.iter().find(|known| policy_key(known.name) == key).map_or(version::FIRST, |known| known.since)
+}
+
 /// The function that merges a user's and an operator's value; `None` if operator policies may not have this key.
 pub(crate) fn operator_merge(key: &str) -> Option<Merge> {
     KEYS.iter().find(|known| policy_key(known.name) == key)?.operator
@@ -291,17 +334,19 @@ impl Arguments {
         (self.len_max.is_some() || self.bytes_max.is_some()) && self.overflow != Overflow::DropHead
     }
 
-    /// Parses the arguments, ignoring malformed ones.
+    /// The settings with which a queue's machine begins: its valid arguments, as the first release reads them.
     pub fn read(kind: Kind, arguments: &Table) -> Self {
-        Self::merged(kind, arguments, &Definition::new())
+        Self::merged(kind, arguments, &Definition::new(), version::FIRST)
     }
 
-    /// Parses a queue's arguments and merges them with the `definition` of its policies. Ignores malformed values.
-    pub(crate) fn merged(kind: Kind, arguments: &Table, definition: &Definition) -> Self {
+    /// Parses a queue's arguments and merges them with the `definition` of its policies. Ignores malformed values, and
+    /// the keys that the format `version` lacks.
+    pub(crate) fn merged(kind: Kind, arguments: &Table, definition: &Definition, version: u16) -> Self {
         let mut settings = Self::default();
-        for &Key { name, read, .. } in KEYS {
+        for &Key { name, read, since, .. } in KEYS {
             if let Some((kinds, read)) = read
                 && kinds.contains(&kind)
+                && since <= version
             {
                 let given = Given { name, kind, arguments, definition };
                 read(&mut settings, given);
@@ -417,6 +462,18 @@ impl<'a> Given<'a> {
         let delay_ms = |name: &'static str| Self { name, ..self }.argument_or_policy();
         let min_ms = delay_ms("x-delayed-retry-min").filter(|min_ms| *min_ms > 0)?;
         Some(DelayedRetry { failed, returned, min_ms, max_ms: delay_ms("x-delayed-retry-max").unwrap_or(min_ms) })
+    }
+
+    fn key_cache(self) -> Option<Box<KeyCache>> {
+        let cache = KeyCache::read(self.arguments);
+        cache.ttl_ms.is_some().then(|| Box::new(cache))
+    }
+
+    /// An invalid argument, from the time when it meant nothing, does not hide the policy.
+    fn grouping(self) -> Option<Box<Grouping>> {
+        let by = [self.text(), self.policy_text()].into_iter().find_map(|text| text?.parse().ok())?;
+        let concurrency = Self { name: GROUP_CONCURRENCY, ..self }.argument_or_policy().unwrap_or(1);
+        Some(Box::new(Grouping { by, concurrency: concurrency.try_into().unwrap_or(u32::MAX) }))
     }
 
     fn age_ms(self) -> Option<u64> {

@@ -177,7 +177,9 @@ fn valid_arguments_are_parsed_into_settings() {
 fn check_again(kind: Kind, current: &[&str], received: &[&str], expected: &str) {
     let (current, received) = (table(current.iter().copied()), table(received.iter().copied()));
     let resource = || Resource::queue("/", "q");
-    let refused = check_queue_arguments(kind, &current, &received, resource).err().map(|refusal| refusal.to_string());
+    let refused = check_queue_arguments((kind, version::LATEST), &current, &received, resource)
+        .err()
+        .map(|refusal| refusal.to_string());
     let refused = refused.unwrap_or_default();
     assert_eq!(refused.strip_prefix("inequivalent arg ").unwrap_or(&refused), expected);
 }
@@ -247,7 +249,7 @@ fn redeclaration_compares_numbers_by_value_not_by_width() {
     let check = |one: Value, other: Value, equal: bool| {
         let table = |value| Table(vec![("x-message-ttl".into(), value)]);
         let resource = || Resource::queue("/", "q");
-        let checked = check_queue_arguments(Kind::Classic, &table(one), &table(other), resource);
+        let checked = check_queue_arguments((Kind::Classic, version::LATEST), &table(one), &table(other), resource);
         assert_eq!(checked.is_ok(), equal, "{checked:?}");
     };
     check(Value::I32(100), Value::I64(100), true);

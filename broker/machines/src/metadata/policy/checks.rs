@@ -1,6 +1,7 @@
 //! Validation of policy definitions. `arguments/keys.rs` says which check applies to which key.
 
 use serde_json::Value;
+use warren_model::message::group_key::GroupBy;
 use warren_model::pattern::Pattern;
 use warren_model::types::short_str::LEN_MAX;
 
@@ -136,6 +137,10 @@ pub(crate) fn mode(value: &Value) -> bool {
 
 pub(crate) fn locator(value: &Value) -> bool {
     one_of(value, &["client-local", "balanced", "random", "least-leaders", "min-masters"])
+}
+
+pub(crate) fn group_by(value: &Value) -> bool {
+    value.as_str().is_some_and(|text| text.parse::<GroupBy>().is_ok())
 }
 
 pub(crate) fn retry_type(value: &Value) -> bool {

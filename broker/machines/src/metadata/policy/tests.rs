@@ -61,7 +61,7 @@ fn the_stricter_of_policy_and_operator_policy_applies() {
 }
 
 fn settings(kind: Kind, arguments: &[&'static str], policy: Value) -> Arguments {
-    applied(policy, Value::Null).settings(kind, &table(arguments.iter().copied()))
+    applied(policy, Value::Null).settings(kind, &table(arguments.iter().copied()), version::LATEST)
 }
 
 #[test]
@@ -96,7 +96,7 @@ fn the_policy_wins_for_stream_limits() {
     let own = ["x-stream-max-segment-size-bytes=100", "x-initial-cluster-size=1"];
     assert_eq!(of(&own), ((Some(3_600_000), Some(50)), Some(7), Some(5)));
     let alone = applied(json!({"queue-leader-locator": "balanced"}), Value::Null);
-    let alone = alone.settings(Kind::Stream, &table(narrow.into_iter().chain(own)));
+    let alone = alone.settings(Kind::Stream, &table(narrow.into_iter().chain(own)), version::LATEST);
     assert_eq!(
         (alone.age_max_ms, alone.bytes_max, alone.segment_bytes, alone.group_size),
         (Some(1_800_000), Some(20), Some(100), Some(1))

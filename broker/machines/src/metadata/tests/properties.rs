@@ -309,7 +309,7 @@ fn check_invariants(node: &Node) {
 fn check_policies(catalog: &Catalog, queue: &Queue) {
     let policies = catalog.policies_of_queue(&queue.vhost, queue.kind, &queue.name);
     assert!(policies.is_same(&queue.policies));
-    assert_eq!(queue.settings, policies.settings(queue.kind, &queue.arguments.unpack()));
+    assert_eq!(queue.settings, policies.settings(queue.kind, &queue.arguments.unpack(), catalog.version()));
     let is_declared = queue.settings == Arguments::read(queue.kind, &queue.arguments.unpack());
     assert!(is_declared || queue.configured > 0, "settings that nobody was told of");
     assert_eq!(catalog.queue_by_group(queue.group).map(|known| known.configured), Some(queue.configured));

@@ -7,9 +7,37 @@ fn configured(effects: &[Effect]) -> Vec<&Effect> {
     effects.iter().filter(is_configured).collect()
 }
 
+fn of_the_first_release() -> Node {
+    Node::bootstrapped_with(version::FIRST)
+}
+
+#[test]
+fn arguments_that_the_first_release_ignores_take_effect_at_the_switch() {
+    let mut node = of_the_first_release();
+    let with = |name, argument| {
+        Change::DeclareQueue(DeclareQueue { arguments: crate::cases::table([argument]), ..declare(name) })
+    };
+    let (valid, invalid) =
+        (with("valid", "x-message-group-by=user-id"), with("invalid", "x-message-group-by=nonsense"));
+    let refusal = valid.check_version(version::FIRST).expect_err("a new node does not propose it");
+    assert!(refusal.to_string().starts_with("'x-message-group-by' cannot be used yet: "), "{refusal}");
+    // An old node does, and takes a redeclaration without the argument for equivalent.
+    for change in [&valid, &invalid, &Change::DeclareQueue(declare("valid"))] {
+        node.apply(change);
+    }
+    let is_grouped = |node: &Node, name| node.catalog().queue("/", name).expect("declared").settings.grouping.is_some();
+    assert!(!is_grouped(&node, "valid") && !is_grouped(&node.restored(), "valid"));
+
+    let effects = node.apply(&Change::RaiseVersion { version: version::MESSAGE_GROUPS });
+    assert_eq!(configured(&effects).len(), 1);
+    assert!(is_grouped(&node, "valid") && is_grouped(&node.restored(), "valid") && !is_grouped(&node, "invalid"));
+    node.apply(&invalid);
+    assert!(matches!(node.refused(&Change::DeclareQueue(declare("valid"))), Refusal::Inequivalent { .. }));
+}
+
 #[test]
 fn a_version_can_be_raised_once_every_node_supports_it() {
-    let mut node = Node::bootstrapped();
+    let mut node = of_the_first_release();
     node.apply(&Change::NodeUp {
         process: process(1, 1),
         name: "one".into(),

@@ -117,6 +117,8 @@ struct World {
     /// How many early deliveries a new leader's log has lacked.
     lost: usize,
     early: Vec<u64>,
+    /// In strict order: the latest message of each key that a client has got to settle.
+    latest: BTreeMap<Vec<u8>, u64>,
 }
 
 impl World {
@@ -134,6 +136,7 @@ impl World {
             repeated: 0,
             lost: 0,
             early: Vec::new(),
+            latest: BTreeMap::new(),
         }
     }
 
@@ -144,11 +147,13 @@ impl World {
             Step::Publish(priority, ttl_ms) => {
                 (0..if self.next_id.is_multiple_of(4) { 5 } else { 1 }).for_each(|nth| {
                     let name = format!("{}.{nth}", self.next_id);
+                    let key = ["", "a", "b", "c", "d", "e", "f"][(self.next_id as usize + nth / 2) % 7];
                     let message = Publish {
                         priority,
                         ttl_ms,
                         properties: &[0, 0],
-                        routing_key: name.as_bytes(),
+                        exchange: name.as_bytes(),
+                        routing_key: key.as_bytes(),
                         persistent: !client.core.speculates,
                         ..Publish::default()
                     };
@@ -364,6 +369,7 @@ impl World {
                     );
                     assert!(is_first || delivery.redelivered, "message {seq} comes again unmarked");
                     if consumer > 0 || !self.clients[who].no_ack {
+                        self.check_strict_order(seq, &delivery.payload);
                         self.clients[who].held.push_back((seq, consumer));
                     }
                 }
@@ -380,6 +386,19 @@ impl World {
                 link.upto = link.delivered;
             }
             link.upto_max = link.upto;
+        }
+    }
+
+    fn check_strict_order(&mut self, seq: u64, payload: &[u8]) {
+        let Some(grouping) = self.machine.base.config.settings.grouping.as_ref().filter(|it| it.concurrency == 1)
+        else {
+            return;
+        };
+        let key = grouping.by.key(payload);
+        if let Some(before) = self.latest.insert(key.as_bytes().to_vec(), seq).filter(|_| !key.is_empty()) {
+            assert!(before <= seq, "message {seq} comes after its successor {before}");
+            let mut held = self.clients.iter().flat_map(|client| &client.held);
+            assert!(held.all(|(other, _)| *other != before), "message {seq} comes while {before} is unsettled");
         }
     }
 
@@ -431,6 +450,8 @@ fn a_client_keeps_what_it_got_early_when_the_leader_fails() {
     let steps = proptest::collection::vec((0..SESSIONS, step()), 1..600);
     proptest!(|(mut config in config(), steps in steps, keeps_up: bool)| {
         (config.auto_delete, config.settings.expires_ms) = (false, None);
+        // Consumers that keep up are there for speculation, which message groups rule out.
+        config.settings.grouping.take_if(|_| keeps_up);
         let mut world = World::new(config);
         if keeps_up {
             (0..2).for_each(|who| world.step(who, &Step::Attach(20, 1)));
@@ -470,6 +491,35 @@ fn a_link_with_credit_for_one_message_waits_for_no_commit() {
         world.fail(0, true);
         world.finish();
         assert_eq!(world.lost, 4);
+    }
+}
+
+/// The worker's acknowledgement is lost with the leader, and then the worker ends too.
+#[test]
+fn a_successor_waits_for_the_commit_of_its_predecessors_acknowledgement_and_other_keys_do_not() {
+    for (second, is_early) in [("a", false), ("b", true)] {
+        let mut config = Config::default();
+        config.settings.grouping =
+            Some(Box::new(Grouping { by: "routing-key".parse().expect("valid"), concurrency: 1 }));
+        let mut world = World::new(config);
+        for (exchange, key) in [(b"1", "a"), (b"2", second)] {
+            world.clients[1].core.publish(
+                &Publish { exchange, routing_key: key.as_bytes(), ..table::MESSAGE },
+                None,
+                0,
+            );
+        }
+        world.step(0, &Step::Attach(1, 0));
+        world.finish();
+        world.propose(&system(&Command::Lease(queue::Lease { messages: 8, speculates: false })));
+        world.preview = None;
+        world.commit();
+        [Step::Settle(Outcome::Ack), Step::Receive].iter().for_each(|step| world.step(0, step));
+        assert_eq!(world.delivered.len(), 1 + usize::from(is_early));
+        world.fail(0, true);
+        world.step(0, &Step::End);
+        world.step(2, &Step::Attach(2, 0));
+        world.finish();
     }
 }
 

@@ -1,6 +1,7 @@
 //! Random steps of sessions and random queue settings, for the property tests.
 
 use proptest::prelude::*;
+use warren_model::message::group_key::GroupBy;
 use warren_proto::record::Origin;
 
 use super::*;
@@ -97,6 +98,7 @@ pub(super) struct Options {
     pub(super) priority: Option<u8>,
     pub(super) origin: Option<Origin>,
     pub(super) key: Option<u8>,
+    pub(super) routing_key: &'static str,
 }
 
 fn options() -> impl Strategy<Value = Options> {
@@ -107,8 +109,15 @@ fn options() -> impl Strategy<Value = Options> {
         weighted(0.3, prop_oneof![0..8u8, 28..40u8]),
         weighted(0.1, origin),
         weighted(0.3, 0..6u8),
+        proptest::sample::select(&["", "a", "b", "c"][..]),
     )
-        .prop_map(|(ttl_ms, priority, origin, key)| Options { ttl_ms, priority, origin, key })
+        .prop_map(|(ttl_ms, priority, origin, key, routing_key)| Options {
+            ttl_ms,
+            priority,
+            origin,
+            key,
+            routing_key,
+        })
 }
 
 /// Generates an allowance with probability `chance`, otherwise `None`.
@@ -176,7 +185,13 @@ pub(super) fn config() -> impl Strategy<Value = Config> {
         weighted(0.4, (any::<bool>(), any::<bool>(), 1..4_000u64, 1..8_000u64)),
         any::<bool>(),
     );
-    (first, second).prop_map(|(first, second)| {
+    // No message has a correlation id.
+    let by = prop_oneof![5 => Just(GroupBy::RoutingKey), 1 => Just(GroupBy::CorrelationId)];
+    let grouping = weighted(
+        0.5,
+        (by, prop_oneof![Just(1), 0..4u32]).prop_map(|(by, concurrency)| Box::new(Grouping { by, concurrency })),
+    );
+    (first, second, grouping).prop_map(|(first, second, grouping)| {
         let (kind, delivery_limit, auto_delete, message_ttl_ms, expires_ms, len_max) = first;
         let (bytes_max, overflow, dead_letters, single_active_consumer, priority_max, delayed_retry, deduplicates) =
             second;
@@ -195,6 +210,7 @@ pub(super) fn config() -> impl Strategy<Value = Config> {
                 single_active_consumer,
                 priority_max,
                 deduplicates,
+                grouping,
                 delayed_retry: delayed_retry.map(|(failed, returned, min_ms, max_ms)| DelayedRetry {
                     failed,
                     returned,

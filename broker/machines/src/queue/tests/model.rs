@@ -6,8 +6,11 @@ use warren_proto::record::Origin;
 use super::*;
 
 mod commands;
+mod message_groups;
 mod replies;
 mod sessions;
+
+use self::message_groups::{MessageGroup, Rank};
 
 #[derive(Clone, Debug)]
 struct Message {
@@ -22,6 +25,10 @@ struct Message {
     priority: u8,
     expires_ms: Option<u64>,
     size: u64,
+    /// The keying and the key of its message group.
+    group: Option<MessageGroup>,
+    /// A member is numbered with the default priority, and ranks its message group with this one.
+    own_priority: u8,
 }
 
 impl Message {
@@ -73,6 +80,10 @@ pub(super) struct Model {
     consumers: Vec<ModelConsumer>,
     now: u64,
     effects: Vec<Effect>,
+    keying: u32,
+    /// The rank of each eligible message group, and the logical time since when it has had it.
+    turns: BTreeMap<MessageGroup, (Rank, u64)>,
+    has_had_message_groups: bool,
 }
 
 impl Model {
@@ -163,8 +174,10 @@ impl Model {
         if was_frozen {
             self.record_use();
         }
-        for message in self.messages.values_mut() {
-            message.delayed_until_ms = message.delayed_until_ms.filter(|until_ms| *until_ms > time_ms);
+        let delayed = self.messages.iter().filter_map(|(seq, message)| Some((message.delayed_until_ms?, *seq)));
+        for (_, seq) in BTreeSet::from_iter(delayed.filter(|(until_ms, _)| *until_ms <= time_ms)) {
+            self.messages.entry(seq).and_modify(|message| message.delayed_until_ms = None);
+            self.update_turns();
         }
         self.expire();
         let late: Vec<(SessionId, u32)> = self
@@ -231,6 +244,7 @@ impl Model {
     /// Removes a message for this reason, as a dead letter if the queue has a dead-letter exchange.
     fn remove_dead(&mut self, seq: u64, reason: Reason) {
         let message = self.messages.remove(&seq).expect("the message exists");
+        self.update_turns();
         self.dead_letter(message.log_ref, reason, message.failed + u32::from(reason == Reason::Rejected));
     }
 
@@ -265,14 +279,19 @@ impl Model {
             if self.config.settings.expires_ms != config.settings.expires_ms {
                 self.record_use();
             }
+            self.regroup(config);
             self.config = config.clone();
+            self.update_turns();
         }
         self.deliver_ready();
     }
 
-    fn next_ready(&self) -> Option<u64> {
+    /// The message that a length limit drops.
+    fn first_ready(&self) -> Option<u64> {
         let ready = self.messages.iter().filter(|(_, message)| message.is_ready());
-        ready.max_by_key(|(seq, message)| (message.priority, std::cmp::Reverse(**seq))).map(|(seq, _)| *seq)
+        let first =
+            ready.max_by_key(|(seq, message)| (message.group.is_none(), message.priority, std::cmp::Reverse(**seq)));
+        first.map(|(seq, _)| *seq)
     }
 
     fn expire(&mut self) {
@@ -300,7 +319,7 @@ impl Model {
         while self.config.settings.len_max.is_some_and(|max| self.ready() > max)
             || self.config.settings.bytes_max.is_some_and(|max| self.ready_size() > max)
         {
-            let next = self.next_ready().expect("there are ready messages");
+            let next = self.first_ready().expect("there are ready messages");
             self.remove_dead(next, Reason::MaxLen);
         }
     }
@@ -326,7 +345,9 @@ impl Model {
         let quorum = self.config.kind == Kind::Quorum;
         let body = stored.body.len() + if quorum { stored.properties.len() } else { 0 };
         let size = if self.config.settings.bytes_max.is_some() { body as u64 } else { 0 };
-        let credit_available = self.consumers.iter().any(|consumer| self.has_credit(consumer));
+        let group = self.group_of(&stored);
+        let credit_available = group.as_ref().is_none_or(|group| self.has_room(group))
+            && self.consumers.iter().any(|consumer| self.has_credit(consumer));
         let dead_letters = if stored.origin.is_some() || !self.config.settings.is_at_least_once() {
             0
         } else {
@@ -355,7 +376,8 @@ impl Model {
         }
         let absent = if quorum { 4 } else { 0 };
         let max = if quorum { 31 } else { self.config.settings.priority_max.unwrap_or(0) };
-        let priority = stored.priority.map_or(absent, |priority| priority.min(max));
+        let own_priority = stored.priority.map_or(absent, |priority| priority.min(max));
+        let priority = if group.is_some() { absent } else { own_priority };
         let count = self.published.entry(priority).or_default();
         *count += 1;
         let seq = (u64::from(priority ^ absent) << 56) | *count;
@@ -370,8 +392,12 @@ impl Model {
             priority,
             expires_ms: ttl_ms.map(|ttl_ms| self.time_ms + ttl_ms),
             size,
+            group,
+            own_priority,
         };
+        self.has_had_message_groups |= message.group.is_some();
         self.messages.insert(seq, message);
+        self.update_turns();
     }
 
     /// Chooses the single active consumer.
@@ -442,6 +468,7 @@ impl Model {
 
     /// Removes cancelled consumers without unsettled deliveries, and updates which consumers are in the rotation.
     fn update_rotation(&mut self) {
+        self.update_turns();
         self.choose_active();
         let gone: Vec<bool> =
             self.consumers.iter().map(|consumer| consumer.cancelled && self.unsettled(consumer) == 0).collect();
@@ -488,6 +515,7 @@ impl Model {
         let message = self.messages.get_mut(&seq)?;
         message.holder = Some(Holder { session, consumer, delivery, delivered_ms: self.time_ms });
         self.effects.push(self.deliver_effect(seq));
+        self.update_turns();
         Some(seq)
     }
 
@@ -501,7 +529,7 @@ impl Model {
     /// Notifies the session of each consumer that would get more messages if it had not used up its allowance. This
     /// happens once per allowance.
     fn notify_more_waits(&mut self) {
-        if self.ready() == 0 {
+        if self.next_ready().is_none() {
             return;
         }
         for at in 0..self.consumers.len() {
@@ -530,7 +558,7 @@ impl Model {
                 return;
             };
             let (session, number, delivery) = (next.session, next.attach.consumer, next.last_id + 1);
-            if !self.messages.values().any(Message::is_ready) {
+            if self.next_ready().is_none() {
                 return;
             }
             let next =

@@ -305,7 +305,7 @@ impl World {
                         annotations: &[],
                         bcc: &[],
                         exchange: b"x",
-                        routing_key: b"key",
+                        routing_key: options.routing_key.as_bytes(),
                         properties: &keyed_properties(options.key),
                         body: &body,
                     });
@@ -400,8 +400,9 @@ impl World {
 
     /// Checks that messages of one priority are first delivered in the order of their numbers. A message that was taken
     /// back is delivered again without the `redelivered` flag, so only its first delivery is checked.
+    /// The model checks the order of message groups.
     fn check_order(&mut self, effects: &[Effect]) {
-        for effect in effects {
+        for effect in effects.iter().filter(|_| !self.model.has_had_message_groups()) {
             if let Effect::Deliver { seq, redelivered: false, .. } = effect
                 && self.delivered.insert(*seq)
             {
@@ -440,7 +441,7 @@ proptest! {
     ) {
         let mut world = machine_after(config, &steps);
         let session = world.current[0];
-        let options = Options { ttl_ms: Some(900), priority: Some(6), origin: None, key: Some(1) };
+        let options = Options { ttl_ms: Some(900), priority: Some(6), origin: None, key: Some(1), routing_key: "a" };
         world.queue(session, Sent::Publish(3, options));
         world.queue(session, Sent::Other(Command::Settle { outcome: Outcome::Reject, ranges: vec![NumberRange { first: 1, len: 9 }] }));
         world.queue(session, Sent::Other(Command::Get(queue::Get { no_ack: false, peek_position: 0, is_acked_by_session: false })));

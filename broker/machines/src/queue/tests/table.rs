@@ -6,12 +6,15 @@
 //!                                      ttl=MS, expires=MS, len=N, bytes=N, reject, reject-dlx, dead-letters, single,
 //!                                      max-priority=N, retry=MS [retry-max=MS] [retry-failed] [retry-returned],
 //!                                      deduplicates, at-least-once, dead-letters-max=N, expired-max=N,
+//!                                      groups=CONCURRENCY [by-key] (by `group`, or else by `key`),
+//!                                      cache-ttl=MS [cache-size=N],
 //!                                      policy=DEFINITION (for all parts of a store)
 //! A COMMAND[; COMMAND]...            session A sends a batch, which becomes a log entry. Commands:
 //!                                      publish N [ttl=MS] [priority=N] [body=BYTES] [origin=GROUP:ID:FLOOR] [key=N]
+//!                                                [group=KEY] [exchange=ID (which has the key, and remembers it for 5 s)]
 //!                                      get [no-ack] · peek POSITION · purge · stat · delete [if-unused] [if-empty]
 //!                                      attach C [prefetch=N] [priority=N] [no-ack] [exclusive] [timeout=MS]
-//!                                               [allowance=N] [link]
+//!                                               [allowance=N] [link] [mover]
 //!                                      credit C N · grant C UPTO [allowance=N] [echo=N] [drain]
 //!                                      cancel C [requeue]
 //!                                      receipt C DELIVERY RANGE [acquired=N] [settled] · fenced TERM
@@ -44,6 +47,8 @@
 use std::fmt::Write as _;
 
 use bytes::Bytes;
+use warren_model::message::deduplication::{HEADER, KeyCache};
+use warren_model::message::group_key::GroupBy;
 use warren_proto::record::{BatchWriter, Origin, Publish};
 
 use super::*;
@@ -152,6 +157,17 @@ fn config(words: &[&str]) -> Config {
             single_active_consumer: words.contains(&"single"),
             priority_max: option(words, "max-priority"),
             deduplicates: words.contains(&"deduplicates"),
+            key_cache: option(words, "cache-ttl").map(|ttl_ms| {
+                Box::new(KeyCache {
+                    ttl_ms: Some(ttl_ms),
+                    len_max: option(words, "cache-size").unwrap_or(9),
+                    header: HEADER.into(),
+                })
+            }),
+            grouping: option(words, "groups").map(|concurrency| {
+                let by = if words.contains(&"by-key") { GroupBy::Header(HEADER.into()) } else { GroupBy::RoutingKey };
+                Box::new(Grouping { by, concurrency })
+            }),
             delayed_retry: option(words, "retry").map(|min_ms: u64| DelayedRetry {
                 failed: !words.contains(&"retry-returned"),
                 returned: !words.contains(&"retry-failed"),
@@ -349,7 +365,19 @@ fn push(batch: &mut BatchWriter, command: &str) {
                 let parts: Vec<u64> = text.split(':').map(number).collect();
                 Origin { group: parts[0], id: parts[1], floor: parts[2] }
             });
+            let deduplication = option(&words, "exchange").map(|cache| queue::DeduplicationKey {
+                cache,
+                low: option(&words, "key").expect("a key"),
+                ttl_ms: Some(5_000),
+                len_max: 9,
+                high: 0,
+            });
             batch.publish(&Publish {
+                annotations: &prost::Message::encode_to_vec(&queue::Annotations {
+                    deduplication,
+                    ..Default::default()
+                }),
+                routing_key: option::<String>(&words, "group").as_ref().map_or(MESSAGE.routing_key, String::as_bytes),
                 ttl_ms: option(&words, "ttl"),
                 priority: option(&words, "priority"),
                 origin,
@@ -394,6 +422,7 @@ fn push(batch: &mut BatchWriter, command: &str) {
             tag: format!("ctag-{}", words[1]),
             no_ack: flag("no-ack"),
             exclusive: flag("exclusive"),
+            is_mover: flag("mover"),
             prefetch: option(&words, "prefetch").unwrap_or(0),
             priority: option(&words, "priority").unwrap_or(0),
             timeout_ms: option(&words, "timeout").unwrap_or(0),

@@ -204,6 +204,8 @@ metrics! {
         stand_ins,
         /// Payload bytes of the dead letters.
         message_bytes_dlx,
+        /// Message groups that have a message.
+        message_groups,
     }
 
     /// The disk IO of a queue's log.

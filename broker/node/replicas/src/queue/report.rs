@@ -82,6 +82,7 @@ pub(super) fn contents(stats: &Stats) -> (Lengths, QueueGauges) {
         messages_delayed: stats.delayed,
         messages_dlx: stats.dead_letters,
         message_bytes_dlx: stats.dead_letter_bytes,
+        message_groups: stats.message_groups,
         ..QueueGauges::default()
     };
     (Lengths { messages, messages_ready: stats.ready, messages_unacknowledged: stats.unacked }, gauges)

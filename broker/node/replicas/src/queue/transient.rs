@@ -188,6 +188,7 @@ impl TransientQueue {
                 self.directory.statistics().queue_deleted(&self.queue);
                 return;
             }
+            Inbound::Query { question, answer } => drop(self.machine.query(&question).map(|found| answer.send(found))),
             // These messages only concern replicated queues.
             Inbound::Group(_)
             | Inbound::Raft { .. }
@@ -200,7 +201,6 @@ impl TransientQueue {
             | Inbound::NodeLeaving(_)
             | Inbound::Restart(_)
             | Inbound::Resume
-            | Inbound::Query { .. }
             | Inbound::Backup { .. }
             | Inbound::Retire(_) => {}
         }

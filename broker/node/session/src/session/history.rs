@@ -238,6 +238,8 @@ impl Session {
         let targets = Targets::of(&queues, &arrival);
         let body = [delivery.payload.slice_ref(stored.body)];
         let copy = Publish {
+            // Without what was said to the history alone, such as a de-duplication key.
+            annotations: &prost::Message::encode_to_vec(&message.annotations),
             ttl_ms: properties.expiration.as_ref().and_then(|text| expiration_ms(text).ok()),
             origin: None,
             is_moved: false,

@@ -1,6 +1,7 @@
 //! Publishing: finds a message's queues and sends it to them.
 
 use std::borrow::Cow;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -12,7 +13,7 @@ use warren_machines::client::{ChannelId, NackCause};
 use warren_machines::metadata::{self, Access, Queue, Resource, Unroutable};
 use warren_model::exchange::{RoutingInput, Work};
 use warren_model::message::format::Head;
-use warren_proto::queue::Annotations;
+use warren_proto::queue::{Annotations, DeduplicationKey};
 use warren_proto::record::Publish;
 
 use super::outflow::Outflow;
@@ -96,6 +97,8 @@ pub(crate) struct Targets {
     /// The message's TTL in each hidden queue of an exchange, after the queue's group id. A delayed exchange's queue keeps the message
     /// until it is due; an exchange's history queue keeps it without a time limit.
     hidden_ttls: Vec<(u64, Option<u64>)>,
+    /// The de-duplication keys that exchanges have for some of the queues, after the queue's group id. Ascending.
+    keys: Vec<(u64, DeduplicationKey)>,
     /// The clients that get the message, if it is a direct reply.
     pub(crate) requesters: Vec<Token>,
     /// The node's bindings may be outdated. The message goes nowhere, and is nacked.
@@ -109,9 +112,23 @@ impl Targets {
             groups: queues.iter().map(|queue| queue.group).collect(),
             is_routed: queues.iter().any(|queue| !queue.is_history()),
             hidden_ttls: hidden.map(|queue| (queue.group, arrival.delay_ms().filter(|_| queue.is_delay()))).collect(),
+            keys: Vec::new(),
             requesters: Vec::new(),
             is_unknown: false,
         }
+    }
+
+    /// The queues in parts that get the same de-duplication key, or none.
+    fn by_key(&self) -> impl Iterator<Item = (Option<DeduplicationKey>, Self)> {
+        let mut parts: BTreeMap<Option<u64>, (Option<DeduplicationKey>, Vec<u64>)> = BTreeMap::new();
+        for group in self.groups.iter() {
+            let at = self.keys.partition_point(|(keyed, _)| keyed < group);
+            let key = self.keys.get(at).filter(|(keyed, _)| keyed == group).map(|(_, key)| *key);
+            parts.entry(key.map(|key| key.cache)).or_insert_with(|| (key, Vec::new())).1.push(*group);
+        }
+        let part =
+            |groups: Vec<u64>| Self { groups: groups.into(), hidden_ttls: self.hidden_ttls.clone(), ..Self::default() };
+        parts.into_values().map(move |(key, groups)| (key, part(groups)))
     }
 
     /// The TTL of the message in that queue. `own_ms` is its own TTL, which applies in all queues but those of exchanges.
@@ -303,12 +320,14 @@ impl Session {
             work: Work::default(),
             node: self.id.node,
         };
-        let routed = catalog.route(&self.vhost, exchange, &arrival);
+        let mut keys = Vec::new();
+        let routed = catalog.route_with_keys(&self.vhost, exchange, &arrival, &mut keys);
         self.work += arrival.work.steps();
         match routed {
             Ok(mut queues) => {
                 queues.retain(|queue| !self.ended_queues.contains(&queue.group));
-                Ok(Targets::of(&queues, &arrival))
+                keys.sort_by_key(|(group, key)| (*group, key.cache));
+                Ok(Targets { keys, ..Targets::of(&queues, &arrival) })
             }
             Err(Unroutable::NoExchange) => {
                 Err(metadata::Refusal::NoExchange(Resource::exchange(&self.vhost, exchange)).into())
@@ -361,7 +380,15 @@ impl Session {
         });
         ledger.tally.publish(&mut self.tally, &message.exchange, groups, message.body_len(), outcome, tag);
         // The size of a socket read bounds the bytes that a turn sends to one queue. Copies for several multiply them.
-        self.send_to_queues(publish, targets, number.or(tag).map(|number| (channel, number)), groups.len() > 1);
+        let (confirm, is_copied) = (number.or(tag).map(|number| (channel, number)), groups.len() > 1);
+        if targets.keys.is_empty() {
+            self.send_to_queues(publish, targets, confirm, is_copied);
+            return is_routed;
+        }
+        for (deduplication, part) in targets.by_key() {
+            let key = Annotations { deduplication, ..Annotations::default() }.encode_to_vec();
+            self.send_to_queues(message.to_publish(&[&annotations[..], &key].concat()), &part, confirm, is_copied);
+        }
         is_routed
     }
 }

@@ -2,8 +2,8 @@
 
 use warren_machines::metadata::arguments::age_ms;
 use warren_machines::metadata::{Kind, Queue};
-use warren_model::exchange::term;
 use warren_model::types::Value;
+use warren_model::types::term;
 use warren_proto::queue::{StreamFrom, stream_from::At};
 
 use super::consume::{Consume, refuse_argument};

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use warren_directory::direct_reply::{QUEUE, is_reply_name};
 use warren_machines::auth::Question;
 use warren_machines::client::{ChannelId, RequestKind};
+use warren_machines::metadata::arguments::validate_key_cache;
 use warren_machines::metadata::{
     Access, Bind, Change, DeclareExchange, DeclareQueue, DeleteExchange, Destination, NodeIncarnation, Placement,
     Queue, check_exchange_name, check_new_queue, check_queue_name, check_server_named, fill_in_type,
@@ -98,6 +99,9 @@ impl Session {
         let catalog = self.catalog();
         if let Some(existing) = catalog.check_exchange_declare(&declare)? {
             return self.found(channel, existing.id);
+        }
+        if let Ok(kind) = declare.kind.parse() {
+            validate_key_cache(kind, &declare.name, &declare.vhost, &declare.arguments)?;
         }
         if let Some(Value::LongStr(alternate)) = declare.arguments.get("alternate-exchange")
             && !self.allow_forwarding(

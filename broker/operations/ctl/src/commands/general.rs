@@ -172,6 +172,7 @@ pub(super) fn commands() -> Vec<Command> {
             .banner("Peeking at queue {queue} at position {position} on node {called} ...")
             .output(output::message),
         command("purge_queue <QUEUE>", "Removes a queue's ready messages")
+            .arg("--message-group=KEY", "Removes only those of this message group; '' means the messages without a key")
             .banner("Purging queue '{queue}' in vhost '{vhost}' ..."),
         command(
             "list_ended_queues",

@@ -15,6 +15,9 @@ pub(super) fn commands() -> Vec<Command> {
         command("explain_queue <QUEUE>", "Explains why a queue's messages are or are not being delivered").rows(""),
         command("list_queue_settings <QUEUE>", "Lists a queue's effective settings and their sources")
             .rows("name value source policy"),
+        command("list_message_groups <QUEUE>", "Lists the largest message groups of a queue")
+            .typed("--count=COUNT (20)", "How many to list", value_parser!(u32))
+            .rows("key ready unsettled oldest_age_s consumer"),
         command("list_events", "What happened in the cluster lately: nodes, alarms, leaders, policies").rows(""),
         command(
             "list_sessions",

@@ -31,7 +31,7 @@ const EXCHANGES = [
   },
 ];
 
-const TYPES = ["direct", "fanout", "topic", "headers", "x-consistent-hash", "x-delayed-message", "x-random", "x-recent-history"];
+const TYPES = ["direct", "fanout", "topic", "headers", "x-consistent-hash", "x-delayed-message", "x-message-deduplication", "x-random", "x-recent-history"];
 
 /** Declares an exchange. */
 function New({ vhosts }) {

@@ -23,7 +23,8 @@ const BADGES = [
   ["delivery limit", ["delivery-limit"], (limit) => `Delivery limit: ${limit === null ? "none" : count(limit)}`],
   ["retry", ["delayed-retry-min"], (ms, all) => `Delayed retry: after ${duration(ms)}, at most ${duration(all["delayed-retry-max"])}`],
   ["timeout", ["consumer-timeout"], (ms) => `Consumer timeout: ${duration(ms)}`],
-  ["dedup", ["message-deduplication"], () => "Duplicate messages are dropped"],
+  ["dedup", ["message-deduplication"], (_, { "cache-ttl": ms }) => `Duplicate messages are dropped${ms ? ` for ${duration(ms)}` : ""}`],
+  ["groups", ["message-group-by"], (by, { "message-group-concurrency": most }) => `Message groups by ${by}: ${most ? count(most) : "any number"} of each at a time`],
 ];
 
 /** The badges for a queue's `features`. Screen readers read the description instead of the label. */

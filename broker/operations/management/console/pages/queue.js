@@ -84,6 +84,25 @@ const SETTINGS = [
   },
 ];
 
+const MESSAGE_GROUPS = [
+  { name: "key", title: "Key", value: (group) => group.key, cell: ({ key }) => (key ? html`<code>${key}</code>` : html`<span class="muted">(no key)</span>`) },
+  { name: "ready", title: "Ready", isNumber: true, value: (group) => group.ready, cell: (group) => count(group.ready) },
+  { name: "unsettled", title: "Unsettled", isNumber: true, value: (group) => group.unsettled, cell: (group) => count(group.unsettled) },
+  { name: "age", title: "Oldest message", isNumber: true, value: (group) => group.oldest_age_s, cell: (group) => duration(1000 * group.oldest_age_s) },
+  { name: "consumer", title: "Consumer", value: (group) => group.consumer, cell: (group) => group.consumer },
+];
+
+function MessageGroups({ place, total }) {
+  const state = usePoll(path(["warren", ...place, "message-groups"]));
+  // Two rows have the same key if the queue's key has changed while messages waited.
+  const rows = state.value.data?.map((group, at) => ({ ...group, at }));
+  return html`<${Card} title=${`Message groups (${count(total ?? 0)})`}>
+    ${rows
+      ? html`<${Table} caption="The largest message groups" columns=${MESSAGE_GROUPS} rows=${rows} empty="No message group has a message." keyOf=${(group) => group.at} />`
+      : html`<${Awaiting} state=${state} />`}
+  <//>`;
+}
+
 function ReplicaActions({ replica: { "Node Name": node, place } }) {
   const [, vhost, name] = place;
   const lead = () =>
@@ -171,6 +190,7 @@ function Sections({ vhost, name, queue }) {
       <${Table} caption="Consumers" columns=${consumerColumns} rows=${queue.consumer_details} empty="This queue has no consumers."
         keyOf=${consumerKey} />
     <//>
+    ${queue.features?.["message-group-by"] && !queue.exclusive && may("read", vhost, name) && html`<${MessageGroups} place=${place} total=${queue.message_groups} />`}
     ${may("read", vhost, name) && html`<${QueueTail} vhost=${vhost} name=${name} />`}
     <div class="columns">
       <${Card} title="Bindings">

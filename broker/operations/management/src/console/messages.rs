@@ -53,6 +53,20 @@ fn scan(call: &Call) -> Result<Scan, Response> {
     })
 }
 
+pub async fn findings(api: Rc<Api>, call: Call) -> Handled {
+    let mut request = call.request("explain_queue");
+    let is_grouped = queues::known(&api.admin.catalog(), &call)?.settings.grouping.is_some();
+    request.set("hides_keys", !is_grouped || check_readable(&api, &call).await.is_err());
+    Ok(Response::json(&api.rows(&call, request).await?.into()))
+}
+
+pub async fn message_groups(api: Rc<Api>, call: Call) -> Handled {
+    check_readable(&api, &call).await?;
+    let mut request = call.request("list_message_groups");
+    request.set("count", number(&call, "count")?);
+    Ok(Response::json(&api.rows(&call, request).await?.into()))
+}
+
 pub async fn ask(api: &Api, request: Request) -> Handled {
     let rows = api.admin.perform(request).await?;
     let row = rows.into_iter().next();

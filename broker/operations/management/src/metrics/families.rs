@@ -121,6 +121,7 @@ pub(super) const QUEUES: Table<QueueReport> = table!(|of| {
         queue_messages_ready_bytes "Payload of messages that wait for a consumer" = of.gauges.message_bytes_ready;
         queue_messages_unacked_bytes "Payload of messages that consumers have not acknowledged yet"
             = of.gauges.message_bytes_unacknowledged;
+        warren_queue_message_groups "Message groups that have a message" = of.gauges.message_groups;
         queue_disk_reads_total "Messages that were read from disk" = of.disk.reads;
         queue_disk_writes_total "Messages that were written to disk" = of.disk.writes;
     [queue_delivery_metrics]

@@ -243,7 +243,9 @@ impl Client<'_> {
                 while let Some(event) = connection.next_event()? {
                     if event == Event::Message {
                         let Message { tag, redelivered, ref body, .. } = connection.message;
-                        receipts.push(receipt(body, &filler, redelivered));
+                        let receipt = receipt(body, &filler, redelivered);
+                        receipts.push(receipt);
+                        history.arrivals.extend(options.message_groups.then_some((position, receipt.key)));
                         last = Some(tag);
                     }
                 }

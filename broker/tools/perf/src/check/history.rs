@@ -7,6 +7,8 @@
 //! - no attempt, confirmed or not, is delivered twice without the redelivered flag;
 //! - first deliveries to a consumer follow the publish order of each channel;
 //! - messages that were sent only once also keep their order across a publisher's channels;
+//! - with message groups, these orders hold for each key. And in a channel's order, no delivery to any consumer goes back, not even a
+//!   redelivery;
 //! - nothing arrives that was not sent.
 
 use std::collections::BTreeMap;
@@ -48,6 +50,10 @@ pub struct History {
     pub sendings: BTreeMap<u32, Vec<Sending>>,
     /// Each consumer's deliveries, in arrival order. A consumer that reconnects counts as a new one.
     pub receipts: Vec<Vec<Receipt>>,
+    /// The number of message groups in strict order, which each publisher's attempts use in turn; 0 without them.
+    pub message_groups: u64,
+    /// With message groups: the deliveries to all consumers in arrival order, each with its consumer.
+    pub arrivals: Vec<(usize, Key)>,
 }
 
 /// A violated guarantee.
@@ -57,7 +63,7 @@ pub enum Violation {
     Lost(Key),
     /// Delivered again without the redelivered flag.
     Duplicate(Key),
-    /// The consumer got the first delivery of `late` after `after`, although `late` was published first.
+    /// The consumer got a delivery of `late` after `after`, although `late` was published first.
     Order { consumer: usize, late: Key, after: Key },
     /// A message was delivered that was never published.
     Unknown(Key),
@@ -143,8 +149,8 @@ pub fn check(history: &History) -> Account {
     let publishers = history.sendings.iter();
     let mut fates: BTreeMap<u32, Vec<Fate>> = publishers.map(|(id, sendings)| (*id, fates_of(sendings))).collect();
     for (consumer, receipts) in history.receipts.iter().enumerate() {
-        // The last attempt seen per (publisher, channel). Channel `None` tracks the messages that were sent only once.
-        let mut last: BTreeMap<(u32, Option<u32>), u64> = BTreeMap::new();
+        // The last attempt seen per (publisher, channel, message group). Channel `None` tracks the messages that were sent only once.
+        let mut last: BTreeMap<(u32, Option<u32>, u64), u64> = BTreeMap::new();
         for &Receipt { key, redelivered } in receipts {
             let (publisher, number) = key;
             let of_publisher = fates.get_mut(&publisher).zip(usize::try_from(number).ok());
@@ -164,7 +170,7 @@ pub fn check(history: &History) -> Account {
             }
             let across = fate.is_only_attempt.then_some(None);
             for lane in [Some(fate.sending.channel)].into_iter().chain(across) {
-                let seen = last.entry((publisher, lane)).or_insert(number);
+                let seen = last.entry((publisher, lane, number % history.message_groups.max(1))).or_insert(number);
                 if *seen > number {
                     let (late, after) = (key, (publisher, *seen));
                     account.violations.push(Violation::Order { consumer, late, after });
@@ -173,6 +179,15 @@ pub fn check(history: &History) -> Account {
                 *seen = number;
             }
         }
+    }
+    let mut last = BTreeMap::new();
+    for &(consumer, late @ (publisher, number)) in &history.arrivals {
+        let Some(sending) = history.sendings.get(&publisher).and_then(|all| all.get(number as usize)) else { continue };
+        let seen = last.entry((publisher, sending.channel, number % history.message_groups.max(1))).or_insert(number);
+        if *seen > number {
+            account.violations.push(Violation::Order { consumer, late, after: (publisher, *seen) });
+        }
+        *seen = number.max(*seen);
     }
     for (publisher, fates) in fates {
         for (number, fate) in (0..).zip(fates) {

@@ -1,12 +1,14 @@
 //! Plans the import of exchanges, queues and bindings.
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
+use warren_machines::metadata::arguments::{since, validate_key_cache};
 use warren_machines::metadata::{
     Bind, Change, DeclareExchange, DeclareQueue, Destination, Kind, Placement, Refusal, Resource, check_new_queue,
     fill_in_type, place_hidden_queue, predeclared, validate_exchange,
 };
 use warren_model::exchange;
 use warren_model::types::{Table, Value};
+use warren_proto::version;
 
 use super::{Checked, Entry, FLAG, Importer, Phase, Purpose, Target};
 
@@ -54,7 +56,13 @@ impl Importer<'_> {
         let Ok(parsed) = kind.parse::<exchange::Kind>() else {
             return entry.fault(format_args!("unknown exchange type '{kind}'"));
         };
-        let arguments = self.arguments(entry)?;
+        let mut arguments = self.arguments(entry)?;
+        // The source has ignored such a value.
+        while let Err(Refusal::InvalidArgument { key, term, .. }) = validate_key_cache(parsed, name, &vhost, &arguments)
+        {
+            arguments.remove(key.as_str());
+            self.note(format!("argument {key} of {resource} left out: {term}"));
+        }
         validate_exchange(name, &vhost, &arguments).or_else(|refusal| entry.fault(refusal))?;
         exchange::validate_arguments(parsed, &arguments).or_else(|error| entry.fault(error))?;
         let matching = parsed.matching(&arguments);
@@ -129,16 +137,22 @@ impl Importer<'_> {
     }
 
     /// Validates a new queue. Removes the arguments that only older versions of RabbitMQ accept for classic queues,
-    /// and an invalid `x-message-deduplication`, which RabbitMQ ignores without its plugin.
+    /// and invalid ones that its source may have ignored: those of a plugin, and those that are newer than the first release.
     fn check_queue(&mut self, declare: &mut DeclareQueue) -> Result<(), Refusal> {
         loop {
-            const UNSUPPORTED: &str = "classic queues do not support it";
+            let unsupported = |kind: Kind| format!("{} queues do not support it", kind.name());
+            let is_new = |key: &str| since(key) > version::FIRST;
             let (key, why) = match check_new_queue(declare) {
-                Err(Refusal::UnsupportedArgument { key, kind: Kind::Classic, .. }) => (key, UNSUPPORTED),
-                Err(Refusal::InvalidArgument { key, .. }) if key == "x-queue-version" => (key, UNSUPPORTED),
-                Err(Refusal::InvalidArgument { key, .. }) if key == "x-message-deduplication" => {
-                    (key, "it must be true or false")
+                Err(Refusal::UnsupportedArgument { key, kind, .. }) if kind == Kind::Classic || is_new(&key) => {
+                    (key, unsupported(kind))
                 }
+                Err(Refusal::InvalidArgument { key, .. }) if key == "x-queue-version" => {
+                    (key, unsupported(Kind::Classic))
+                }
+                Err(Refusal::InvalidArgument { key, .. }) if key == "x-message-deduplication" => {
+                    (key, "it must be true or false".to_owned())
+                }
+                Err(Refusal::InvalidArgument { key, term, .. }) if is_new(&key) => (key, term),
                 checked => return checked.map(drop),
             };
             declare.arguments.remove(key.as_str());

@@ -31,7 +31,7 @@ fn good(sendings: &str, receipts: &str) -> Account {
 
 #[track_caller]
 fn bad(sendings: &str, receipts: &str, expected: &[Violation]) -> Account {
-    let account = check(&History { sendings: sent(sendings), receipts: received(receipts) });
+    let account = check(&History { sendings: sent(sendings), receipts: received(receipts), ..History::default() });
     assert_eq!(account.violations, expected, "{sendings} / {receipts}");
     account
 }
@@ -45,7 +45,8 @@ fn an_undisturbed_run_is_good() {
 
 #[test]
 fn the_account_counts_each_kind_of_violation() {
-    let account = check(&History { sendings: sent("1 2 3 4 5?"), receipts: received("2 1 4 | 2 3r 9") });
+    let account =
+        check(&History { sendings: sent("1 2 3 4 5?"), receipts: received("2 1 4 | 2 3r 9"), ..History::default() });
     let expected = "\
 confirmed                                 4
 delivered                                 4  (1 without a confirm; 1 redeliveries with the flag)
@@ -108,6 +109,17 @@ fn order_violations_are_seen() {
 fn what_was_never_sent_is_seen() {
     bad("1", "0 1", &[Unknown((0, 1))]);
     let stranger = Receipt { key: (7, 0), redelivered: false };
-    let history = History { sendings: BTreeMap::new(), receipts: vec![vec![stranger]] };
+    let history = History { sendings: BTreeMap::new(), receipts: vec![vec![stranger]], ..History::default() };
     assert_eq!(check(&history).violations, [Unknown((7, 0))]);
+}
+
+#[test]
+fn with_message_groups_only_other_keys_may_pass_and_not_even_a_redelivery_goes_back() {
+    let violations = |arrivals: &str| {
+        let receipts = received(arrivals);
+        let arrivals = receipts[0].iter().map(|receipt| (0, receipt.key)).collect();
+        check(&History { sendings: sent("1 2 3 4"), receipts, message_groups: 2, arrivals }).violations
+    };
+    assert_eq!(violations("1 3 0 0r 2"), []);
+    assert_eq!(violations("0 1 2 0r 3"), [Order { consumer: 0, late: (0, 0), after: (0, 2) }]);
 }

@@ -292,6 +292,7 @@ def cases(ctl):
     yield Case("aio-pika", script("python/aio_pika_client.py"))
     yield Case("celery", script("python/celery_client.py"))
     yield Case("celery 5.6", script("python/celery_client.py", lambda: python(HERE / "python" / "requirements-celery.txt")))
+    yield Case("celery example fair_tenants", script("../../deploy/examples/fair_tenants.py"))
     yield Case("amqplib", lambda: ["node", node() / "client.js"])
     yield Case("amqplib direct-reply-to", lambda: ["node", node() / "client.js", "direct-reply-to"])
     yield Case("amqp091-go", lambda: [go()])
@@ -374,7 +375,7 @@ def cases(ctl):
             raise CannotBuild("needs WARREN_CLUSTER_DIR, the cluster of deploy/cluster.sh in which it may kill a node")
         return {}
 
-    for name in ("work_queue", "publish_subscribe", "delayed"):
+    for name in ("work_queue", "publish_subscribe", "delayed", "ordered_events"):
         yield Case("example " + name, script("../../deploy/examples/%s.py" % name), environment=local_cluster)
     yield Case("scenario forgotten_ack", script("scenarios/forgotten_ack.py"), environment=with_ctl)
 

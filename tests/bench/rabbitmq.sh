@@ -29,7 +29,7 @@ ctl() { inside /usr/lib/rabbitmq/bin/rabbitmqctl -n "rabbit$1@localhost" "${@:2}
 configure() {
   local n
   mkdir -p "$DIR/$1"
-  echo "[rabbitmq_management${MQTT_BASE:+,rabbitmq_mqtt}]." >"$DIR/$1/enabled_plugins"
+  echo "[rabbitmq_management,rabbitmq_consistent_hash_exchange${MQTT_BASE:+,rabbitmq_mqtt}]." >"$DIR/$1/enabled_plugins"
   {
     echo "listeners.tcp.1 = 127.0.0.1:$((BASE + $1 - 1))"
     printf '%s\n' 'management.tcp.ip = 127.0.0.1' "management.tcp.port = $((10000 + BASE + $1 - 1))"

@@ -42,6 +42,7 @@ def written_kb(run):
 
 PUBLISHED = ("published", "/s", at("published", "per_s"), True)
 CONSUMED = ("consumed", "/s", at("consumed", "per_s"), True)
+MEMORY = ("memory of the largest node", "MiB", largest_mib, False)
 BROKER_CPU = ("broker CPU per message, all nodes", "us", at("watched_cpu_us_per_message"), False)
 
 
@@ -65,8 +66,8 @@ WORKLOADS = [
     ("d", "d", "4 queues, 4 publishers, 4 consumers, 1 KiB",
      [CONSUMED, PUBLISHED, latency("deliver", "p50"), BROKER_CPU]),
     ("e", "e", "publishing only, 1 KiB", [PUBLISHED, latency("confirm", "p50"), BROKER_CPU]),
-    ("f", "idle", "no queue yet", [("memory of the largest node", "MiB", largest_mib, False)]),
-    ("f", "f", "{waiting} x 1 KiB waiting", [("memory of the largest node", "MiB", largest_mib, False)]),
+    ("f", "idle", "no queue yet", [MEMORY]),
+    ("f", "f", "{waiting} x 1 KiB waiting", [MEMORY]),
     ("g", "g", "consuming a backlog of {waiting} x 1 KiB", [CONSUMED, BROKER_CPU]),
     ("h", "h10", "topic exchange, 10 bindings, 16 B, transient", [PUBLISHED, BROKER_CPU]),
     ("h", "h10000", "topic exchange, 10,000 bindings", [PUBLISHED, BROKER_CPU]),
@@ -78,6 +79,14 @@ WORKLOADS = [
     ("m", "m", "4 workers with prefetch 1", [CONSUMED]),
     ("n", "n", "4 workers with prefetch 10", [CONSUMED]),
     ("o", "o", "1 worker with basic.get", [CONSUMED]),
+    ("G", "unordered", "16 workers with prefetch 10, 10,000 keys in any order", [CONSUMED]),
+    ("G", "ordered", "the same in order for each key: message groups, or a hash exchange and 16 queues", [CONSUMED]),
+    ("K", "plainmemory", "a million messages wait without message groups", [MEMORY]),
+    ("K", "fewmemory", "a million more, in 1,000 message groups", [MEMORY]),
+    ("K", "manymemory", "a million more, each in its own message group", [MEMORY]),
+    ("K", "plain", "16 workers with prefetch 10 on the first million", [CONSUMED, BROKER_CPU]),
+    ("K", "few", "on 1,000 message groups", [CONSUMED, BROKER_CPU]),
+    ("K", "many", "on a million message groups", [CONSUMED, BROKER_CPU]),
     ("p", "p", "a publisher of 1 KiB beside 4 workers with prefetch 10", [PUBLISHED, CONSUMED]),
     ("q", "q", "16 publishers, 4 KiB, 4,000 unconfirmed each", [PUBLISHED, latency("confirm", "p99")]),
     ("r", "r", "the same with 1 publisher", [PUBLISHED]),

@@ -60,6 +60,30 @@ workers() {
   run "$name" --drain --stop-after "$seconds" --delete "${queue[@]}" "$@"
 }
 
+# 16 workers on a backlog with 10,000 keys: in any order, and in order for each key. RabbitMQ needs 16 queues for that.
+keyed() {
+  local durable=("$@" --keys 10000) crew=(--prefetch 10 --ack-every 1 --consumers 16)
+  workers unordered "${crew[@]}"
+  if [ "$broker" = warren ]; then durable+=(--message-groups); else durable+=(--hashed --queues 16); fi
+  workers ordered "${crew[@]}"
+}
+
+# Three queues get a million messages each: without message groups, with 1,000 keys, and with a key for each message.
+# All are filled before any is consumed, so that each adds its own memory to that of the others.
+many_keys() {
+  local name ACKS=(--prefetch 10 --ack-every 1)
+  local -A keys=([plain]='--keys 1000' [few]='--keys 1000 --message-groups' [many]='--keys 1000000 --message-groups')
+  for name in plain few many; do
+    # shellcheck disable=SC2086 # they are options
+    run fill --messages 1000000 --size 16 --publish-only --queue-prefix "bench-$round-$name" ${keys[$name]} "$@"
+    sleep "$SETTLE_S"
+    memory "${name}memory"
+  done
+  for name in plain few many; do
+    run "$name" --drain --stop-after "$seconds" --delete --consumers 16 --queue-prefix "bench-$round-$name" "$@"
+  done
+}
+
 # Publishers beside four workers that cannot keep up with them.
 outpaced() {
   local ACKS=(--prefetch 10 --ack-every 1)
@@ -113,6 +137,7 @@ measure() {
     memory f
     run g --drain --queue-prefix "bench-$round-f" --delete "${durable[@]}"
   fi
+  if wants K && [ "$broker" = warren ]; then many_keys "${durable[@]}"; fi
   # Measure writes next, before the other workloads leave the store with work in the background.
   ! wants z || documents "${durable[@]}"
   ! wants a || timed a --size 16 --confirm 1000 "${durable[@]}"
@@ -135,6 +160,7 @@ measure() {
   ! wants m || workers m --prefetch 1 --ack-every 1 --consumers 4
   ! wants n || workers n --prefetch 10 --ack-every 1 --consumers 4
   ! wants o || workers o --get
+  ! wants G || keyed "${durable[@]}"
   ! wants p || outpaced "${durable[@]}"
   ! wants q || timed q --size 4096 --confirm 4000 --publishers 16 "${durable[@]}"
   ! wants r || timed r --size 4096 --confirm 4000 "${durable[@]}"

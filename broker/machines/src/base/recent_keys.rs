@@ -18,7 +18,7 @@ use super::{Arrival, Base, Effect, Leaving, Rules};
 
 /// The most caches of one queue. Each entry looks at all of them. Beyond it, the one whose keys end first is forgotten.
 const CACHES_MAX: usize = 256;
-/// The memory for one key, measured.
+/// About the memory for one key in the two trees of a cache.
 const KEY_BYTES: usize = 90;
 /// The id of the cache for the queue's own arguments. No exchange has it.
 const OWN: u64 = 0;

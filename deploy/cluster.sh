@@ -9,6 +9,7 @@
 #   cluster.sh drill [S]   for S (30) seconds, kill and freeze nodes while clients work; then account for every message
 #   cluster.sh drill S amqp10 the same over AMQP 1.0
 #   cluster.sh drill S mqtt   the same with persistent MQTT sessions and QoS 2
+#   cluster.sh drill S stomp  the same over STOMP, with receipts
 #   cluster.sh drill S groups the same with message groups, whose strict order is checked
 #   cluster.sh drill growth   the same while a lone node grows to six, a zone is killed and a node is replaced;
 #                          begin with WARREN_NODES=1 WARREN_ZONES=3 cluster.sh up
@@ -25,6 +26,8 @@
 # WARREN_METRICS_BASE (15692, or WARREN_HTTP_BASE + 20): the same for metrics.
 # WARREN_MQTT_BASE (1883, or WARREN_AMQP_BASE + 50 if that is set): the same for MQTT.
 # WARREN_WS_BASE (15682, or WARREN_HTTP_BASE + 10): the same for MQTT over WebSocket.
+# WARREN_STOMP_BASE: the first port for STOMP (61613, say). With TLS it is 10 higher, over WebSocket 20, with both 30.
+# Unset: no STOMP.
 # WARREN_TLS_BASE: the first port for clients with TLS (5671, say); a new cluster then has certificates in DIR/tls, asks
 # clients for theirs, and its nodes talk with TLS as well. Unset: no TLS.
 # WARREN_HTTPS_BASE (WARREN_METRICS_BASE + 10): the same for the HTTP API with TLS, which is there if WARREN_TLS_BASE is set.
@@ -43,7 +46,7 @@ if [ -f "$DIR/ports" ]; then
   while IFS='=' read -r name port; do [ -n "${!name:-}" ] || declare "$name=$port"; done <"$DIR/ports"
 fi
 PORTS=()
-for name in WARREN_{AMQP,CLUSTER,HTTP,METRICS,TLS,HTTPS,MQTT,MQTTS,WS,WSS}_BASE; do
+for name in WARREN_{AMQP,CLUSTER,HTTP,METRICS,TLS,HTTPS,MQTT,MQTTS,WS,WSS,STOMP}_BASE; do
   [ -n "${!name:-}" ] || continue
   if ! [[ ${!name} =~ ^[1-9][0-9]{0,4}$ ]] || [ "${!name}" -gt 65400 ]; then die "$name is ${!name}: a port up to 65400"; fi
   PORTS+=("$name=${!name}")
@@ -61,6 +64,7 @@ MQTT_BASE=${WARREN_MQTT_BASE:-$([ -z "${WARREN_AMQP_BASE:-}" ] && echo 1883 || e
 MQTTS_BASE=${WARREN_MQTTS_BASE:-$((MQTT_BASE == 1883 ? 8883 : MQTT_BASE + 10))}
 WS_BASE=${WARREN_WS_BASE:-$((HTTP_BASE + 10))}
 WSS_BASE=${WARREN_WSS_BASE:-$((HTTPS_BASE + 10))}
+STOMP_BASE=${WARREN_STOMP_BASE:-}
 # An existing cluster keeps its size.
 SIZE=$(compgen -G "$DIR/node*/warren.toml" | wc -l || true)
 if [ "$SIZE" -eq 0 ]; then
@@ -83,7 +87,7 @@ DRILL_MQTT_RATE=${WARREN_DRILL_RATE:-450}
 # These variables would override the nodes' configuration files.
 unset WARREN_NODE WARREN_NODE_NAME WARREN_NODE_DATA_DIR WARREN_NODE_ZONE WARREN_AMQP_LISTEN WARREN_MANAGEMENT_LISTEN WARREN_PROMETHEUS_LISTEN \
   WARREN_CLUSTER_NAME WARREN_CLUSTER_LISTEN WARREN_CLUSTER_SEEDS WARREN_CLUSTER_SECRET WARREN_CLUSTER_SECRET_FILE \
-  WARREN_MQTT_LISTEN WARREN_MQTT_WEBSOCKET_LISTEN RABBITMQ_NODENAME
+  WARREN_MQTT_LISTEN WARREN_MQTT_WEBSOCKET_LISTEN WARREN_STOMP_LISTEN WARREN_STOMP_WEBSOCKET_LISTEN RABBITMQ_NODENAME
 
 tls_port() { echo $((TLS_BASE + $1 - 1)); }
 http_port() { echo $((HTTP_BASE + $1 - 1)); }
@@ -94,6 +98,8 @@ mqtt_port() { echo $((MQTT_BASE + $1 - 1)); }
 mqtts_port() { echo $((MQTTS_BASE + $1 - 1)); }
 ws_port() { echo $((WS_BASE + $1 - 1)); }
 wss_port() { echo $((WSS_BASE + $1 - 1)); }
+# stomp_port N [OFFSET]
+stomp_port() { echo $((STOMP_BASE + ${2:-0} + $1 - 1)); }
 cluster_port() { echo $((CLUSTER_BASE + $1 - 1)); }
 zone_of() { [ -z "$ZONES" ] || echo "zone$((($1 - 1) % ZONES + 1))"; }
 file_of() { echo "$DIR/node$1/warren.toml"; }
@@ -177,6 +183,14 @@ listen = ["127.0.0.1:$(mqtt_port "$n")"]
 tls_listen = [$([ -z "$TLS_BASE" ] || echo "\"127.0.0.1:$(mqtts_port "$n")\"")]
 websocket_listen = ["127.0.0.1:$(ws_port "$n")"]
 websocket_tls_listen = [$([ -z "$TLS_BASE" ] || echo "\"127.0.0.1:$(wss_port "$n")\"")]
+$([ -z "$STOMP_BASE" ] || cat <<STOMP
+[stomp]
+listen = ["127.0.0.1:$(stomp_port "$n")"]
+tls_listen = [$([ -z "$TLS_BASE" ] || echo "\"127.0.0.1:$(stomp_port "$n" 10)\"")]
+websocket_listen = ["127.0.0.1:$(stomp_port "$n" 20)"]
+websocket_tls_listen = [$([ -z "$TLS_BASE" ] || echo "\"127.0.0.1:$(stomp_port "$n" 30)\"")]
+STOMP
+)
 [management]
 listen = ["127.0.0.1:$(http_port "$n")"]
 tls_listen = [$([ -z "$TLS_BASE" ] || echo "\"127.0.0.1:$(https_port "$n")\"")]
@@ -214,6 +228,8 @@ check_ports() {
   check_port "$(cluster_port "$1")" WARREN_CLUSTER_BASE
   check_port "$(mqtt_port "$1")" WARREN_MQTT_BASE
   check_port "$(ws_port "$1")" WARREN_WS_BASE
+  local offset
+  for offset in ${STOMP_BASE:+0 20 ${TLS_BASE:+10 30}}; do check_port "$(stomp_port "$1" "$offset")" WARREN_STOMP_BASE; done
   [ -n "$TLS_BASE" ] || return 0
   check_port "$(tls_port "$1")" WARREN_TLS_BASE
   check_port "$(https_port "$1")" WARREN_HTTPS_BASE
@@ -326,6 +342,12 @@ up() {
   for n in "${NODES[@]}"; do pid_of "$n" >/dev/null || check_ports "$n"; done
   for n in "${NODES[@]}"; do launch "$n"; done
   await "${NODES[@]}"
+  local stomp=${STOMP_BASE:+$'STOMP 1.0 to 1.2 (guest/guest, or no login), also over WebSocket, at any node:\n'}
+  for n in ${STOMP_BASE:+"${NODES[@]}"}; do
+    stomp+="  stomp://127.0.0.1:$(stomp_port "$n")  ws://127.0.0.1:$(stomp_port "$n" 20)/ws"
+    [ -z "$TLS_BASE" ] || stomp+="  stomp+ssl://localhost:$(stomp_port "$n" 10)  wss://localhost:$(stomp_port "$n" 30)/ws"
+    stomp+=$'\n'
+  done
   cat <<TEXT
 The cluster is ready. AMQP 0-9-1 and 1.0 (guest/guest), at any node:
 $(for n in "${NODES[@]}"; do echo "  amqp://guest:guest@127.0.0.1:$(amqp_port "$n")"; done)
@@ -333,7 +355,7 @@ $([ -z "$TLS_BASE" ] || for n in "${NODES[@]}"; do echo "  amqps://guest:guest@l
 MQTT 3.1, 3.1.1 and 5 (guest/guest, or no login), also over WebSocket, at any node:
 $(for n in "${NODES[@]}"; do echo "  mqtt://127.0.0.1:$(mqtt_port "$n")  ws://127.0.0.1:$(ws_port "$n")/ws"; done)
 $([ -z "$TLS_BASE" ] || for n in "${NODES[@]}"; do echo "  mqtts://localhost:$(mqtts_port "$n")  wss://localhost:$(wss_port "$n")/ws"; done)
-Web console (guest/guest), and RabbitMQ's HTTP API below /api, at any node:
+${stomp}Web console (guest/guest), and RabbitMQ's HTTP API below /api, at any node:
 $(for n in "${NODES[@]}"; do echo "  http://127.0.0.1:$(http_port "$n")/"; done)
 $([ -z "$TLS_BASE" ] || for n in "${NODES[@]}"; do echo "  https://localhost:$(https_port "$n")/"; done)
 Metrics for Prometheus, of each node:
@@ -432,8 +454,12 @@ drill() {
     amqp) ;;
     amqp10) arguments+=(--protocol amqp10) scheme=amqp ;;
     mqtt) arguments=(--queues 9 --qos 2 --rate "$DRILL_MQTT_RATE") what='9 topics with QoS 2' ;;
+    stomp)
+      [ -n "$STOMP_BASE" ] || die "This cluster has no STOMP: $0 down && WARREN_STOMP_BASE=61613 $0 up"
+      for n in "${NODES[@]}"; do arguments+=(--stomp-port "$(stomp_port "$n")"); done
+      scheme=amqp ;;
     groups) arguments+=(--keys 100 --message-groups) scheme=amqp what+=' with 100 message groups each' ;;
-    *) die "A drill with $scheme? amqp, amqp10, mqtt or groups" ;;
+    *) die "A drill with $scheme? amqp, amqp10, mqtt, stomp or groups" ;;
   esac
   any_node >/dev/null
   for n in "${NODES[@]}"; do

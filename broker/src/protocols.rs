@@ -16,6 +16,8 @@ pub(crate) static ALL: &[Descriptor] = &[
     Descriptor::of(warren_amqp10::OFFER),
     #[cfg(feature = "mqtt")]
     warren_mqtt::DESCRIPTOR,
+    #[cfg(feature = "stomp")]
+    warren_stomp::DESCRIPTOR,
 ];
 
 /// The protocols of AMQP's ports.

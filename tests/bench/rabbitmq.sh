@@ -29,7 +29,8 @@ ctl() { inside /usr/lib/rabbitmq/bin/rabbitmqctl -n "rabbit$1@localhost" "${@:2}
 configure() {
   local n
   mkdir -p "$DIR/$1"
-  echo "[rabbitmq_management,rabbitmq_consistent_hash_exchange${MQTT_BASE:+,rabbitmq_mqtt}]." >"$DIR/$1/enabled_plugins"
+  echo "[rabbitmq_management,rabbitmq_consistent_hash_exchange${MQTT_BASE:+,rabbitmq_mqtt}${STOMP_BASE:+,rabbitmq_web_stomp}]." \
+    >"$DIR/$1/enabled_plugins"
   {
     echo "listeners.tcp.1 = 127.0.0.1:$((BASE + $1 - 1))"
     printf '%s\n' 'management.tcp.ip = 127.0.0.1' "management.tcp.port = $((10000 + BASE + $1 - 1))"
@@ -38,6 +39,8 @@ configure() {
     for n in $(seq "$2"); do echo "cluster_formation.classic_config.nodes.$n = rabbit$n@localhost"; done
     [ -z "${MQTT_BASE:-}" ] ||
       printf '%s\n' "mqtt.listeners.tcp.1 = 127.0.0.1:$((MQTT_BASE + $1 - 1))" "mqtt.prefetch = $MQTT_PREFETCH"
+    [ -z "${STOMP_BASE:-}" ] || printf '%s\n' "stomp.listeners.tcp.1 = 127.0.0.1:$((STOMP_BASE + $1 - 1))" \
+      'web_stomp.tcp.ip = 127.0.0.1' "web_stomp.tcp.port = $((STOMP_BASE + 10 + $1 - 1))"
   } >"$DIR/$1/rabbitmq.conf"
 }
 

@@ -19,7 +19,7 @@ use warren_directory::files::Sockets;
 use warren_directory::reset;
 use warren_directory::stage::{self, Stage};
 use warren_net::connection::registry::Registry;
-use warren_net::connection::{Port, Service, tls, websocket};
+use warren_net::connection::{Port, Quota, Service, tls, websocket};
 use warren_net::listener::{InternalSessions, Listener};
 use warren_proto::node;
 use warren_proto::node::node_message::Kind;
@@ -170,6 +170,7 @@ impl Node {
             admission: Admission::new(unauthenticated_max(connections_max)),
             lingering: Arc::new(Semaphore::new(sockets.lingering)),
             connections: self.admin.registry(),
+            quotas: Vec::new(),
             relay: Arc::new(self.admin.relays()),
             shared: Arc::new(host::Shared {
                 directory: self.directory.clone(),
@@ -192,12 +193,13 @@ impl Node {
 type Services = Vec<(Serves, &'static [Offer], Service)>;
 
 fn own_services(config: &Config, amqp: &Service) -> Services {
+    let sockets = Arc::new(());
     let own = protocols::ALL.iter().filter_map(|protocol| {
         let ports = protocol.ports.as_ref()?;
         Some((
             Serves::Protocol(ports.section.0),
             std::slice::from_ref(&protocol.offer),
-            own_service(config, ports, amqp),
+            own_service(config, ports, amqp, &sockets),
         ))
     });
     own.chain([(Serves::Amqp, protocols::SHARING.as_slice(), amqp.clone())]).collect()
@@ -205,7 +207,8 @@ fn own_services(config: &Config, amqp: &Service) -> Services {
 
 /// A protocol with its own ports has its own limit of connections, admission, and threads: a thread serves its actors in turn,
 /// so a queue or an AMQP client would wait behind a whole fleet at each step. It shares all budgets of memory with AMQP.
-fn own_service(config: &Config, ports: &Ports, amqp: &Service) -> Service {
+/// `sockets` counts the connections of all such protocols, which together leave some open files to AMQP.
+fn own_service(config: &Config, ports: &Ports, amqp: &Service, sockets: &Arc<()>) -> Service {
     let mut limits = Limits::clone(&amqp.shared.limits);
     let (wanted, files) = ((ports.limits)(config, &mut limits), Sockets::of_process().clients);
     let connections_max = if wanted == 0 { files - KEPT_FOR_AMQP.min(files / 4) } else { wanted.min(files) };
@@ -219,6 +222,7 @@ fn own_service(config: &Config, ports: &Ports, amqp: &Service) -> Service {
         connections_max,
         admission: Admission::new(unauthenticated_max(connections_max)),
         connections: amqp.connections.with_own_count(),
+        quotas: vec![Quota { sockets: Arc::clone(sockets), max: if wanted == 0 { connections_max } else { files } }],
         shared: Arc::new(host::Shared { limits: Arc::new(limits), threads, ..host::Shared::clone(&amqp.shared) }),
         ..amqp.clone()
     }
@@ -232,10 +236,13 @@ fn listen_for_clients(certificates: &Certificates, services: &Services, admin: &
         };
         let (web, title) =
             (if kind.websocket.is_some() { "Web " } else { "" }, kind.purpose.split(' ').next().unwrap_or_default());
+        let mut service = service.clone();
+        let max = kind.websocket.as_ref().map(|web| web.connections_max).filter(|max| *max > 0);
+        service.quotas.extend(max.map(|max| Quota { sockets: Arc::default(), max }));
         for address in &kind.addresses {
             let mut layers: Vec<_> = credentials.iter().cloned().map(tls::layer).collect();
-            if let Some(WebSocket { path, origins, subprotocols }) = kind.websocket.clone() {
-                layers.push(websocket::layer(websocket::Settings { path, origins, subprotocols }));
+            if let Some(WebSocket { path, origins, subprotocols, has_messages, .. }) = kind.websocket.clone() {
+                layers.push(websocket::layer(websocket::Settings { path, origins, subprotocols, has_messages }));
             }
             let port = Port { protocols, layers, expects_proxy: kind.expects_proxy, service: service.clone() };
             let failed = || format!("cannot listen for clients on {address}");

@@ -6,7 +6,7 @@ use super::{broker, sources, words};
 
 /// Before you raise this, see whether the session can do the work itself.
 const METHODS_MAX: usize = 51;
-const PROTOCOLS: &str = "protocols/amqp091 protocols/amqp10 protocols/mqtt";
+const PROTOCOLS: &str = "protocols/amqp091 protocols/amqp10 protocols/mqtt protocols/stomp";
 
 #[test]
 fn a_protocol_sees_few_methods_of_the_session() {

@@ -7,7 +7,7 @@
 
 use std::io;
 use std::rc::Rc;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use actix::prelude::*;
@@ -60,12 +60,22 @@ pub struct Service {
     /// Clients are refused while this service has so many connections.
     pub connections_max: usize,
     pub connections: Registry,
+    /// Further limits, which other services or only some listeners may share.
+    pub quotas: Vec<Quota>,
     pub relay: Arc<dyn relay::Relay>,
     /// Admission control for connections that have not authenticated yet.
     pub admission: Admission,
     /// One permit for each socket that may stay open after its connection has closed.
     pub lingering: Arc<Semaphore>,
     pub shared: Arc<Shared>,
+}
+
+/// A limit for the connections of all services that have the same `sockets`.
+#[derive(Clone)]
+pub struct Quota {
+    /// Has a weak reference for each of them.
+    pub sockets: Arc<()>,
+    pub max: usize,
 }
 
 /// A socket that a listener has accepted.
@@ -76,7 +86,7 @@ pub(crate) struct Accepted {
     pub(crate) refusal: Option<Refusal>,
     /// Its slot among the connections that have not logged in.
     pub(crate) admitted: (Ticket, Eviction),
-    pub(crate) counted: CountedSocket,
+    pub(crate) counted: (CountedSocket, Vec<Weak<()>>),
 }
 
 /// Asks for the state of a connection and its channels.
@@ -122,7 +132,7 @@ struct ConnectionActor {
     /// Whether an [`EndTurn`] message is already in the mailbox.
     is_end_scheduled: bool,
     relay: relay::State,
-    _counted: CountedSocket,
+    _counted: (CountedSocket, Vec<Weak<()>>),
 }
 
 /// Starts the actor of an accepted connection on this thread.

@@ -192,10 +192,11 @@ impl Accepting {
             Ok(stream) => stream,
             Err(error) => return tracing::warn!(%peer, %error, "an accepted connection was lost"),
         };
-        let Service { connections, connections_max, admission, .. } = &self.port.service;
+        let Service { connections, connections_max, quotas, admission, .. } = &self.port.service;
         // The service has a limit of its own, and shares the node's open files with the other services.
         let limits = [(connections.own_sockets(), *connections_max), (connections.all_sockets(), self.sockets.clients)];
-        let reached = limits.into_iter().filter(|(count, max)| count >= max).max_by_key(|(count, max)| count - max);
+        let limits = limits.into_iter().chain(quotas.iter().map(|quota| (Arc::weak_count(&quota.sockets), quota.max)));
+        let reached = limits.filter(|(count, max)| count >= max).max_by_key(|(count, max)| count - max);
         if let Some((count, _)) = reached.filter(|(count, max)| count - max >= self.sockets.refused) {
             tracing::warn!(%peer, count, "a connection beyond the limit was dropped");
             return;
@@ -208,7 +209,8 @@ impl Accepting {
         });
         let (port, connected_at_ms) = (Arc::clone(&self.port), clock::wall_ms());
         let endpoints = Endpoints { peer, local, connected_at_ms };
-        let accepted = Accepted { stream, endpoints, refusal, admitted, counted: connections.count_socket() };
+        let counted = (connections.count_socket(), quotas.iter().map(|quota| Arc::downgrade(&quota.sockets)).collect());
+        let accepted = Accepted { stream, endpoints, refusal, admitted, counted };
         let start = move || {
             if let Err(error) = connection::start(port, accepted) {
                 tracing::warn!(%peer, %error, "an accepted connection was lost");

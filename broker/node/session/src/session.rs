@@ -16,12 +16,12 @@
 //! |---|---|
 //! | facts | `limits` `endpoints` `certificate` `vhost` `catalog` `is_catalog_outdated` `now_ms` `random_name` |
 //! | the start and the end | `phase` `greeting` `introduce` `log_in` `tune` `open` `renew` `end` |
-//! | bytes and pace | `takes_input` `pause_input` `output_mut` `output_len` `add_work` `may_work` `requests_max` |
+//! | bytes and pace | `takes_input` `pause_input` `output_mut` `output_len` `upgrade` `add_work` `may_work` `requests_max` |
 //! | channels | `open_channel` `request` `check` `review` `is_lapsed` `close_channel` `drop_channel` |
 //! | publishing | `is_alarmed` `block` `announce` `publish` `take_confirms` |
 //! | consuming | `consume` `consume_replies` `grant` `detach` `deliver` `next_tag` `count_untaken` `is_untaken_full` `settle` |
 //! | a protocol's own machines | `identify_client` `inbox` `call` `forward` `is_applied_except` `limited_queues` `count_deliveries` |
-//! | a shell, also a simulated one | `new` `id` `on_event` `complete` `on_tick` `on_lost` `set_alarms` `take_effects` `output` `on_written` `wants_input` `hold` `decide_reading` `end_turn` `has_logged_in` `is_drained` `is_over` `work` `unsettled_bytes` `expect_tls` `on_tls_established` `has_input_left` `is_output_filling` `is_node_busy` `watches_for_hang_up` `password` `on_dialed` `refuse_open` |
+//! | a shell, also a simulated one | `new` `id` `on_event` `complete` `on_tick` `on_lost` `set_alarms` `take_effects` `output` `on_written` `wants_input` `hold` `decide_reading` `end_turn` `has_logged_in` `is_drained` `is_over` `work` `unsettled_bytes` `expect_tls` `on_tls_established` `on_upgraded` `on_pong` `has_input_left` `is_output_filling` `is_node_busy` `watches_for_hang_up` `password` `on_dialed` `refuse_open` |
 //!
 //! Arguments and properties have the types of [`warren_model::types`].
 
@@ -54,6 +54,7 @@ use self::counts::{ConnectionCounts, CountedConnection};
 pub use self::events::{Completion, Event};
 pub use self::grants::{Asking, Purpose};
 use self::history::HistoryReads;
+pub use self::io::{Framing, Payload, Upgrade};
 pub use self::ledger::Parcel;
 pub use self::life::{End, Phase};
 pub use self::limits::Limits;

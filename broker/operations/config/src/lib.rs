@@ -23,6 +23,13 @@ mod mqtt {
     pub mod options;
     pub mod settings;
 }
+#[cfg(test)]
+#[path = "../../../protocols/stomp/src"]
+#[allow(dead_code, unreachable_pub, reason = "the protocol uses the rest")]
+mod stomp {
+    pub mod options;
+    pub mod settings;
+}
 
 mod error;
 pub mod options;

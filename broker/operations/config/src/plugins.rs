@@ -10,7 +10,7 @@ use warren_model::erlang;
 pub const FILE: &str = "enabled_plugins";
 
 /// Name and description of each built-in plugin, sorted by name.
-pub const BUILT_IN: [(&str, &str); 30] = [
+pub const BUILT_IN: [(&str, &str); 32] = [
     ("rabbitmq_amqp1_0", "AMQP 1.0"),
     ("rabbitmq_auth_backend_cache", "A cache for login backends"),
     ("rabbitmq_auth_backend_http", "Logins through an HTTP service"),
@@ -39,12 +39,14 @@ pub const BUILT_IN: [(&str, &str); 30] = [
     ("rabbitmq_shovel", "Dynamic shovels"),
     ("rabbitmq_shovel_management", "Management of shovels"),
     ("rabbitmq_shovel_prometheus", "Metrics of shovels"),
+    ("rabbitmq_stomp", "STOMP"),
     ("rabbitmq_web_dispatch", "HTTP for management and metrics"),
     ("rabbitmq_web_mqtt", "MQTT over WebSocket"),
+    ("rabbitmq_web_stomp", "STOMP over WebSocket"),
 ];
 
 /// Plugins that open ports for clients, and so are off unless the operator enables them.
-pub const ON_REQUEST: [&str; 2] = ["rabbitmq_mqtt", "rabbitmq_web_mqtt"];
+pub const ON_REQUEST: [&str; 4] = ["rabbitmq_mqtt", "rabbitmq_stomp", "rabbitmq_web_mqtt", "rabbitmq_web_stomp"];
 
 /// Plugins that RabbitMQ enables as dependencies of others, and marks as implicitly enabled.
 pub const IMPLICIT: [&str; 4] = [
@@ -61,7 +63,7 @@ pub fn is_built_in(name: &str) -> bool {
 
 /// Whether this plugin is built in, and does its work if these are the `enabled` ones.
 pub fn is_active(name: &str, enabled: &BTreeSet<String>) -> bool {
-    let is_implied = name == "rabbitmq_mqtt" && enabled.contains("rabbitmq_web_mqtt");
+    let is_implied = enabled.contains(&name.replacen("rabbitmq_", "rabbitmq_web_", 1));
     is_built_in(name) && (!ON_REQUEST.contains(&name) || enabled.contains(name) || is_implied)
 }
 

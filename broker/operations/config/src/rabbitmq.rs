@@ -27,6 +27,7 @@ mod keys;
 mod ldap;
 mod node;
 mod oauth2;
+mod ports;
 mod shell;
 #[cfg(test)]
 mod tests;
@@ -34,9 +35,8 @@ mod tls;
 
 pub use crate::sections::settings::{Entry, Translation};
 use entries::Variables;
-pub use entries::{take, take_list};
-pub use keys::{address, everywhere, listeners};
 pub(super) use node::has_run;
+pub use ports::translate_ports;
 
 /// Who reads the configuration.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

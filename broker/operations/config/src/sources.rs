@@ -27,8 +27,9 @@ const RABBITMQ_VARIABLES: [(&str, &str); 4] = [
 ];
 
 /// Variables of our scripts. They are not options, but processes started by the scripts inherit them.
-const SCRIPT_VARIABLES: [&str; 6] = [
+const SCRIPT_VARIABLES: [&str; 7] = [
     "WARREN_MQTT_BASE",
+    "WARREN_STOMP_BASE",
     "WARREN_CLUSTER_DIR",
     "WARREN_CLUSTER_BASE",
     "WARREN_AMQP_BASE",

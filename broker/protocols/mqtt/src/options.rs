@@ -2,20 +2,17 @@
 
 use std::collections::BTreeSet;
 
-use warren_config::listeners::{self, Listener, Serves};
-use warren_config::options::Spelling::{Count, Limit, Path, Same, Switch, Words};
+use warren_config::listeners::{Listener, Serves};
+use warren_config::options::Spelling::{Count, Limit, Same, Switch, Words};
 use warren_config::options::parsers::*;
-use warren_config::options::{Opt, fields, prefixed, sections};
-use warren_config::protocols::{Section, section_options};
-use warren_config::rabbitmq::{Entry, Translation};
-use warren_config::{Address, Config, Conflict, Error, Limits, SAN_TYPES, require, tls};
+use warren_config::options::{Opt, fields, sections};
+use warren_config::protocols::{Section, WebSocket, section_options};
+use warren_config::rabbitmq::{self, Entry, Translation};
+use warren_config::{Address, Config, Conflict, Error, Limits, SAN_TYPES, plugins, require};
 use warren_machines::auth::{CertLogin, CertName, SanType};
 use warren_model::mqtt::topic::Mapping;
-use warren_proto::tls::Settings as TlsSettings;
 
 use super::settings::Settings;
-
-mod rabbitmq;
 
 pub(crate) const SECTION: &str = "mqtt";
 
@@ -28,6 +25,14 @@ const CLIENT_IDS: &[(&str, Option<CertLogin>)] = &[
 const MAPPINGS: &[(&str, Mapping)] =
     &[("plain", Mapping::Plain), ("sparkplug", Mapping::Sparkplug), ("exact", Mapping::Exact)];
 const SPARKPLUG: &[(&str, &str)] = &[("true", "sparkplug"), ("false", "plain")];
+/// The options whose defaults are mosquitto's, with RabbitMQ's values.
+const RABBITMQ_DEFAULTS: [(&str, &str); 5] = [
+    ("mqtt.topics", "plain"),
+    ("mqtt.prefetch", "10"),
+    ("mqtt.session_expiry_max_s", "86400"),
+    ("mqtt.disconnect_on_unauthorized", "true"),
+    ("mqtt.absent_keeps_qos0", "true"),
+];
 
 sections! {
     pub struct Mqtt {
@@ -51,22 +56,8 @@ sections! {
         cert_client_id_san_index: usize => number("N", 0..=1000).rabbitmq("mqtt.ssl_cert_login_san_index", Same),
         /// Incomplete: see [`Mqtt::settings`].
         protocol: Settings => protocol(),
-        websocket: WebSocket => prefixed("websocket_", WebSocket::options()),
-    }
-
-    pub struct WebSocket {
-        /// Where MQTT clients connect with WebSocket; empty: disabled
-        listen: Vec<Address> => addresses(),
-        /// The same with TLS
-        tls_listen: Vec<Address> => addresses(),
-        /// The path in their URLs
-        path: String = "/ws".into() => url_path().rabbitmq("web_mqtt.ws_path", Path),
-        /// Sites whose pages may connect; empty: all
-        allow_origins: Vec<String> => texts("ORIGIN,..."),
-        /// They come through a proxy that announces their addresses with the PROXY protocol
-        proxy_protocol: bool => switch().rabbitmq("web_mqtt.proxy_protocol", Switch),
-        /// See [`warren_config::Tls::for_https`].
-        tls: TlsSettings => tls::options("tls_", &["server_name"]),
+        websocket: WebSocket =>
+            WebSocket::options(["web_mqtt.ws_path", "web_mqtt.proxy_protocol", "web_mqtt.max_connections"]),
     }
 }
 
@@ -133,22 +124,15 @@ impl Section for Mqtt {
         let web = &self.websocket;
         let web_names = &["http/web-mqtt", "web-mqtt", "web_mqtt", "webmqtt"];
         let web_tls_names = &["https/web-mqtt", "web-mqtt/ssl", "web-mqtt/tls", "web_mqtt/ssl", "web_mqtt/tls"];
-        let on_web = |mut listener: Listener| {
-            let (path, origins) = (web.path.clone(), web.allow_origins.clone());
-            listener.websocket = Some(listeners::WebSocket { path, origins, subprotocols: &["mqtt", "mqttv3.1"] });
-            listener
-        };
+        let on_web = |listener| web.serve(listener, &["mqtt", "mqttv3.1"], false);
         vec![
             Listener::new(serves, &["mqtt"], "MQTT", &self.listen).proxy(self.proxy_protocol),
             Listener::new(serves, &["mqtt/ssl", "mqtts", "mqtt/tls"], "MQTT over TLS", &self.tls_listen)
                 .proxy(self.proxy_protocol)
                 .tls("tls.", config.tls.settings.clone()),
-            on_web(Listener::new(serves, web_names, "MQTT over WebSockets", &web.listen).proxy(web.proxy_protocol)),
-            on_web(
-                Listener::new(serves, web_tls_names, "MQTT over WebSockets with TLS", &web.tls_listen)
-                    .proxy(web.proxy_protocol)
-                    .tls("mqtt.websocket_tls_", config.tls.for_https(&web.tls)),
-            ),
+            on_web(Listener::new(serves, web_names, "MQTT over WebSockets", &web.listen)),
+            on_web(Listener::new(serves, web_tls_names, "MQTT over WebSockets with TLS", &web.tls_listen))
+                .tls("mqtt.websocket_tls_", config.tls.for_https(&web.tls)),
         ]
     }
 
@@ -163,10 +147,13 @@ impl Section for Mqtt {
 
     fn translate(
         &self,
-        plugins: &BTreeSet<String>,
+        enabled: &BTreeSet<String>,
         entries: &mut Vec<Entry>,
         out: &mut Translation,
     ) -> Result<(), Error> {
-        rabbitmq::translate(plugins, entries, out)
+        for (option, value) in RABBITMQ_DEFAULTS.into_iter().filter(|_| plugins::is_active("rabbitmq_mqtt", enabled)) {
+            out.set_default(option, value);
+        }
+        rabbitmq::translate_ports(SECTION, ["1883", "15675", "15676"], enabled, entries, out)
     }
 }

@@ -76,8 +76,8 @@ pub(super) async fn at_any_node<T>(
     options: &Options,
     mut work: impl AsyncFnMut(&Uri) -> Result<T, Error>,
 ) -> Result<T, Error> {
-    let mut result = work(&options.uri[0]).await;
-    for uri in &options.uri[1..] {
+    let mut result = work(&options.control_uri[0]).await;
+    for uri in &options.control_uri[1..] {
         if result.is_err() {
             result = work(uri).await;
         }

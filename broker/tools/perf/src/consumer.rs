@@ -1,19 +1,18 @@
-//! One connection that consumes over AMQP.
+//! One connection that consumes over AMQP or STOMP.
 
 use tokio::sync::oneshot;
-use warren_client::{Connection, Event, methods::qos};
+use warren_client::{Connection, Event, Socket, methods::qos};
 use warren_codec::amqp091::Method;
 
-use crate::amqp10::{self, receiver::Receiver};
 use crate::connection::{self, GOODBYE, Stop};
 use crate::meter::{Meter, MetricGroup, now_ns};
 use crate::options::{Options, Protocol};
 use crate::template::{Template, stamp_of};
-use crate::{Error, topology::consume, unexpected};
+use crate::{Error, amqp10, stomp, topology::consume, unexpected, uri::Uri};
 
 pub(super) struct Consumer {
     connection: Connection,
-    /// The links, if the connection speaks AMQP 1.0.
+    /// `None` with AMQP 0-9-1.
     receiver: Option<Receiver>,
     /// The number of `basic.consume` requests that still await their reply.
     pending_consumes: usize,
@@ -38,11 +37,67 @@ enum Role {
     Caller(Template),
 }
 
+/// What a protocol other than AMQP 0-9-1 adds to the connection.
+pub(super) enum Receiver {
+    Amqp10(amqp10::receiver::Receiver),
+    Stomp(Box<stomp::Client>),
+}
+
+impl Receiver {
+    /// Connects, and consumes from the queues with these indexes.
+    pub(super) async fn open(
+        uri: &Uri,
+        options: &Options,
+        queues: &[u32],
+    ) -> Result<(Connection, Option<Self>), Error> {
+        if options.protocol == Protocol::Stomp {
+            let (connection, client) = stomp::Client::receiver(uri, options, queues).await?;
+            return Ok((connection, Some(Self::Stomp(Box::new(client)))));
+        }
+        let (connection, receiver) = amqp10::receiver::Receiver::open(uri, options, queues).await?;
+        Ok((connection, receiver.map(Self::Amqp10)))
+    }
+
+    /// The tag of the next complete delivery, and whether it is a redelivery. Calls `on_body` when a body begins.
+    pub(super) fn next_delivery(
+        &mut self,
+        socket: &mut Socket,
+        on_body: impl FnMut(&[u8]),
+    ) -> Result<Option<(u64, bool)>, Error> {
+        match self {
+            Self::Amqp10(receiver) => receiver.next_delivery(socket, on_body),
+            Self::Stomp(client) => Ok(client.next_delivery(socket, on_body)?.map(|is_redelivered| (0, is_redelivered))),
+        }
+    }
+
+    /// Acknowledges the latest `count` deliveries, of which the last one has this tag.
+    pub(super) fn acknowledge(&mut self, socket: &mut Socket, tag: u64, count: u32) {
+        match self {
+            Self::Amqp10(_) => amqp10::receiver::accept(socket, tag as u32, count),
+            Self::Stomp(client) => client.acknowledge(socket),
+        }
+    }
+
+    /// Renews the credit, if the protocol has that.
+    pub(super) fn grant(&mut self, socket: &mut Socket) {
+        if let Self::Amqp10(receiver) = self {
+            receiver.grant(socket);
+        }
+    }
+
+    pub(super) async fn close(&mut self, connection: &mut Connection) -> Result<(), Error> {
+        match self {
+            Self::Amqp10(_) => amqp10::close(connection).await,
+            Self::Stomp(client) => client.close(connection).await,
+        }
+    }
+}
+
 impl Consumer {
     /// Connects consumer number `index`. Its first request leaves in [`Consumer::run`].
     pub(super) async fn open(options: &Options, index: u32) -> Result<Self, Error> {
         let (uri, queues) = (options.uri_of(options.publishers + index), options.queues_of(index, options.consumers));
-        let (mut connection, receiver) = if options.protocol == Protocol::Amqp10 {
+        let (mut connection, receiver) = if options.protocol != Protocol::Amqp091 {
             Receiver::open(uri, options, &queues).await?
         } else {
             (connection::open(uri, options.stall(), 0).await?, None)
@@ -80,8 +135,8 @@ impl Consumer {
             self.read(&mut meter.lock())?;
         }
         self.acknowledge();
-        match self.receiver {
-            Some(_) => amqp10::close(&mut self.connection).await,
+        match &mut self.receiver {
+            Some(receiver) => receiver.close(&mut self.connection).await,
             None => Ok(self.connection.close(GOODBYE).await?),
         }
     }
@@ -132,9 +187,9 @@ impl Consumer {
 
     fn acknowledge(&mut self) {
         let count = std::mem::take(&mut self.unacked);
-        match self.receiver {
+        match &mut self.receiver {
             _ if count == 0 || self.no_ack => {}
-            Some(_) => amqp10::receiver::accept(&mut self.connection.socket, self.tag as u32, count),
+            Some(receiver) => receiver.acknowledge(&mut self.connection.socket, self.tag, count),
             None => self.connection.send(&Method::BasicAck { delivery_tag: self.tag, multiple: self.ack_every > 1 }),
         }
     }

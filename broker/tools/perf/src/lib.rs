@@ -34,6 +34,7 @@ mod publisher;
 pub mod report;
 pub mod run;
 pub use warren_codec::uri;
+mod stomp;
 mod template;
 mod topology;
 mod window;
@@ -61,6 +62,8 @@ pub enum Error {
     Performative(#[from] warren_model::amqp10::value::Error),
     #[error("the server sent a packet that cannot be read: {0}")]
     Packet(#[from] warren_mqtt::codec::Fault),
+    #[error("the server sent something that is not STOMP: {0}")]
+    Frame(#[from] warren_stomp::codec::Error),
     #[error("the server answered {packet} with the code {code:02X}")]
     Answered { packet: &'static str, code: u8 },
     #[error("the server refused the login")]

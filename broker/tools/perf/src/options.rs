@@ -12,7 +12,7 @@ use super::{Error, uri::Uri};
 /// publish-to-delivery latency is not measured.
 pub const STAMP_LEN: usize = 16;
 
-/// Generates load on an AMQP or MQTT broker and reports throughput and latency.
+/// Generates load on an AMQP, MQTT or STOMP broker and reports throughput and latency.
 #[derive(Debug, Clone, Parser)]
 #[command(name = "warren-perf", version)]
 pub struct Options {
@@ -23,6 +23,12 @@ pub struct Options {
     /// the default is mqtt5
     #[arg(long, default_value = "amqp091")]
     pub protocol: Protocol,
+    /// The STOMP port of a broker, once for each --uri; publishers and consumers then speak STOMP, with receipts as confirms
+    #[arg(long, value_name = "PORT", conflicts_with_all = ["protocol", "get", "calls", "keys"])]
+    pub stomp_port: Vec<u16>,
+    /// The brokers as `--uri` names them. In `uri`, STOMP's ports replace theirs.
+    #[arg(skip)]
+    pub control_uri: Vec<Uri>,
 
     /// Connections that publish
     #[arg(long, value_name = "N", default_value_t = 1)]
@@ -172,13 +178,15 @@ pub enum Protocol {
     Amqp10,
     Mqtt311,
     Mqtt5,
+    #[value(skip)]
+    Stomp,
 }
 
 impl Protocol {
-    /// The version of MQTT; `None` for AMQP.
+    /// The version of MQTT; `None` for other protocols.
     pub fn mqtt(self) -> Option<Version> {
         match self {
-            Self::Amqp091 | Self::Amqp10 => None,
+            Self::Amqp091 | Self::Amqp10 | Self::Stomp => None,
             Self::Mqtt311 => Some(Version::V311),
             Self::Mqtt5 => Some(Version::V5),
         }
@@ -245,6 +253,14 @@ impl Options {
         }
         if self.size > 128 << 20 {
             return usage("--size is at most 128 MiB");
+        }
+        self.control_uri = self.uri.clone();
+        if !self.stomp_port.is_empty() {
+            if self.stomp_port.len() != self.uri.len() || self.queue_type == Some(QueueType::Stream) {
+                return usage("--stomp-port is given once for each --uri, and not for streams");
+            }
+            self.protocol = Protocol::Stomp;
+            self.uri.iter_mut().zip(&self.stomp_port).for_each(|(uri, port)| uri.port = *port);
         }
         if self.protocol == Protocol::Amqp091 && self.uri[0].shown.starts_with(MQTT_SCHEME) {
             self.protocol = Protocol::Mqtt5;

@@ -4,14 +4,14 @@ use std::time::Duration;
 
 use tokio::{task::yield_now, time::timeout};
 use warren_client::{Connection, Event};
-use warren_codec::amqp091::Method;
+use warren_codec::amqp091::{Method, ShortStr};
 
 use crate::connection::{self, GOODBYE, Stop};
 use crate::meter::{Meter, MetricGroup, now_ns};
 use crate::mqtt::sender::Arrivals;
 use crate::options::{Options, Protocol};
 use crate::template::{PUBLISHER_BIT, Template};
-use crate::{Error, amqp10, mqtt, pace::Pace, topology::routing_keys, unexpected, window::Window};
+use crate::{Error, amqp10, mqtt, pace::Pace, stomp, topology::routing_keys, unexpected, uri::Uri, window::Window};
 
 /// The size of a write batch. Smaller batches cost more system calls; larger ones add queueing delay to the latencies.
 const BATCH_LEN: usize = 64 * 1024;
@@ -34,10 +34,80 @@ pub(super) struct Publisher {
 }
 
 /// What a protocol adds to the connection.
-enum Sender {
+pub(super) enum Sender {
     Amqp091,
     Amqp10(amqp10::sender::Sender),
     Mqtt(Box<mqtt::sender::Sender>),
+    Stomp(Box<stomp::Client>),
+}
+
+impl Sender {
+    /// Connects with AMQP 1.0 or STOMP, and encodes a message for each routing key.
+    pub(super) async fn open(
+        uri: &Uri,
+        options: &Options,
+        keys: &[ShortStr],
+    ) -> Result<(Connection, Vec<Template>, Self), Error> {
+        if options.protocol == Protocol::Stomp {
+            let (connection, templates, client) = stomp::Client::sender(uri, options, keys).await?;
+            return Ok((connection, templates, Self::Stomp(Box::new(client))));
+        }
+        let (connection, templates, sender) = amqp10::sender::Sender::open(uri, options, keys).await?;
+        Ok((connection, templates, Self::Amqp10(sender)))
+    }
+
+    /// How many messages the server allows now.
+    pub(super) fn room(&self, connection: &Connection) -> u64 {
+        match self {
+            Self::Amqp091 if !connection.is_flowing => 0,
+            Self::Amqp091 | Self::Stomp(_) => u64::MAX,
+            Self::Amqp10(sender) => sender.room(),
+            Self::Mqtt(sender) => sender.room(),
+        }
+    }
+
+    /// Gives the copy of a template the next number.
+    pub(super) fn number(&mut self, frames: &mut [u8]) {
+        match self {
+            Self::Amqp091 => {}
+            Self::Amqp10(sender) => sender.number(frames),
+            Self::Mqtt(sender) => sender.number(frames),
+            Self::Stomp(client) => client.number(frames),
+        }
+    }
+
+    /// Tells `confirm` of each confirm: its tag, whether it covers all earlier ones, and whether it is positive.
+    pub(super) fn read(
+        &mut self,
+        connection: &mut Connection,
+        mut confirm: impl FnMut(u64, bool, bool) -> Result<(), Error>,
+    ) -> Result<(), Error> {
+        let (socket, confirm_one) = (&mut connection.socket, |tag, is_accepted| confirm(tag, false, is_accepted));
+        match self {
+            Self::Amqp091 => {}
+            Self::Amqp10(sender) => return sender.read(socket, confirm_one),
+            Self::Mqtt(sender) => return sender.read(socket, confirm_one),
+            Self::Stomp(client) => return client.read(socket, confirm_one),
+        }
+        while let Some(event) = connection.next_event()? {
+            match event {
+                Event::Confirm { tag, multiple, is_ack } => confirm(tag, multiple, is_ack)?,
+                Event::Reply(method) if matches!(*method, Method::ConfirmSelectOk {}) => {}
+                Event::Reply(method) => return Err(unexpected(method.name())),
+                Event::BodyStart(_) | Event::Message => return Err(unexpected("basic.deliver")),
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) async fn close(&mut self, connection: &mut Connection) -> Result<(), Error> {
+        match self {
+            Self::Amqp091 => Ok(connection.close(GOODBYE).await?),
+            Self::Amqp10(_) => amqp10::close(connection).await,
+            Self::Mqtt(_) => mqtt::close(connection).await,
+            Self::Stomp(client) => client.close(connection).await,
+        }
+    }
 }
 
 impl Publisher {
@@ -47,9 +117,8 @@ impl Publisher {
         let (connection, templates, sender) = if options.is_mqtt() {
             let (connection, templates, sender) = mqtt::sender::Sender::open(options, index, arrivals.clone()).await?;
             (connection, templates, Sender::Mqtt(Box::new(sender)))
-        } else if options.protocol == Protocol::Amqp10 {
-            let (connection, templates, sender) = amqp10::sender::Sender::open(uri, options, &keys).await?;
-            (connection, templates, Sender::Amqp10(sender))
+        } else if options.protocol != Protocol::Amqp091 {
+            Sender::open(uri, options, &keys).await?
         } else {
             let mut connection = connection::open(uri, options.stall(), 0).await?;
             if options.confirm > 0 {
@@ -73,11 +142,7 @@ impl Publisher {
         loop {
             let left = if stop.is_terminated() { 0 } else { self.share - self.sent };
             if left == 0 && self.unconfirmed() == 0 && self.connection.socket.is_flushed() {
-                return match self.sender {
-                    Sender::Amqp091 => Ok(self.connection.close(GOODBYE).await?),
-                    Sender::Amqp10(_) => amqp10::close(&mut self.connection).await,
-                    Sender::Mqtt(_) => mqtt::close(&mut self.connection).await,
-                };
+                return self.sender.close(&mut self.connection).await;
             }
             let (now, room) = (now_ns(), left.min(self.room()));
             let due = pace.as_mut().map_or(room, |pace| room.min(pace.due(now)));
@@ -108,12 +173,7 @@ impl Publisher {
 
     /// How many messages the server and the window allow now.
     fn room(&self) -> u64 {
-        let credit = match &self.sender {
-            Sender::Amqp091 if self.connection.is_flowing => u64::MAX,
-            Sender::Amqp091 => 0,
-            Sender::Amqp10(sender) => sender.room(),
-            Sender::Mqtt(sender) => sender.room(),
-        };
+        let credit = self.sender.room(&self.connection);
         self.window.as_ref().map_or(credit, |window| credit.min(window.room() as u64))
     }
 
@@ -123,11 +183,7 @@ impl Publisher {
         while batch < due && out.len() < BATCH_LEN {
             let frames =
                 self.templates[self.sent as usize % self.templates.len()].put(out, now, self.first + self.sent);
-            match &mut self.sender {
-                Sender::Amqp091 => {}
-                Sender::Amqp10(sender) => sender.number(frames),
-                Sender::Mqtt(sender) => sender.number(frames),
-            }
+            self.sender.number(frames);
             self.sent += 1;
             batch += 1;
         }
@@ -145,27 +201,13 @@ impl Publisher {
             return Ok(());
         }
         let (now, MetricGroup { totals, confirm_latencies, .. }) = (now_ns(), &mut *self.meter.lock());
-        let mut confirm = |tag, multiple, is_ack| {
+        self.sender.read(&mut self.connection, |tag, multiple, is_ack| {
             let window = self.window.as_mut().ok_or_else(|| unexpected("a confirm"))?;
             let count = window.settle(tag, multiple, |stamp| confirm_latencies.record(stamp, now));
             let count = count.map_err(|_| unexpected("a confirm for a message that was never published"))?;
             if is_ack { &mut totals.confirmed } else { &mut totals.nacked }.add(count, now);
             totals.unconfirmed = window.unconfirmed();
             Ok(())
-        };
-        let (socket, confirm_one) = (&mut self.connection.socket, |tag, is_accepted| confirm(tag, false, is_accepted));
-        match &mut self.sender {
-            Sender::Amqp091 => {}
-            Sender::Amqp10(sender) => return sender.read(socket, confirm_one),
-            Sender::Mqtt(sender) => return sender.read(socket, confirm_one),
-        }
-        while let Some(event) = self.connection.next_event()? {
-            match event {
-                Event::Confirm { tag, multiple, is_ack } => confirm(tag, multiple, is_ack)?,
-                Event::Reply(method) => return Err(unexpected(method.name())),
-                Event::BodyStart(_) | Event::Message => return Err(unexpected("basic.deliver")),
-            }
-        }
-        Ok(())
+        })
     }
 }

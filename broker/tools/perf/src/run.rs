@@ -31,7 +31,7 @@ pub(crate) async fn run(options: &Options) -> Result<Report, Error> {
         }
         return Ok(report);
     }
-    let mut control = connection::open(&options.uri[0], options.stall(), 0).await?;
+    let mut control = connection::open(&options.control_uri[0], options.stall(), 0).await?;
     let waiting = topology::declare(&mut control, options).await?;
     if options.calls && waiting > 0 {
         return Err(Error::QueueInUse(format!("{} or {}", options.queue_name(0), options.queue_name(1))));

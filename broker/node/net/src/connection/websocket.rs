@@ -1,7 +1,10 @@
 //! WebSocket (RFC 6455) as a [`Layer`], without extensions.
 //!
-//! The payloads of binary frames are one byte stream. They pass as they arrive, so the layer holds at most the client's
+//! The payloads of the client's frames are one byte stream. They pass as they arrive, so the layer holds at most the client's
 //! HTTP request, the start of one frame and one pong. An idle connection has no buffer.
+//!
+//! The layer cuts the output into binary frames as it likes, unless the protocol [has messages](Settings::has_messages). Such
+//! a protocol begins each one with [`put_header`], and the layer only looks for their ends, where its own frames fit in.
 
 use std::cell::RefCell;
 use std::io::{self, IoSlice};
@@ -9,9 +12,10 @@ use std::sync::Arc;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use bytes::BytesMut;
-use warren_session::session::Session;
+use bytes::{BufMut as _, BytesMut};
+use warren_machines::auth::PlainCredentials;
 use warren_session::session::describe::ConnectionInfo;
+use warren_session::session::{Payload, Session, Upgrade};
 
 use super::layer::{EMPTY_READS_MAX, Layer, NewLayer, SLICES, Stack};
 
@@ -48,20 +52,62 @@ pub struct Settings {
     pub path: String,
     /// Sites whose pages may connect; empty: all. Clients other than browsers name no origin, and are not restricted.
     pub origins: Vec<String>,
-    /// The client must offer one of these.
+    /// The best one first. A client must offer one of these, or none at all if the protocol has messages.
     pub subprotocols: &'static [&'static str],
+    /// Whether each of the protocol's frames is sent as one message, and messages may be text.
+    pub has_messages: bool,
 }
 
 /// The layer for a listener with these settings.
 pub fn layer(settings: Settings) -> NewLayer {
     let settings = Arc::new(settings);
-    Box::new(move || Ok(Box::new(WebSocket { settings: Some(Arc::clone(&settings)), ..WebSocket::default() })))
+    Box::new(move || Ok(Box::new(WebSocket::new(&settings))))
+}
+
+/// Appends the header of a frame that is a whole message.
+fn put_header(out: &mut BytesMut, payload: Payload, len: usize) {
+    let kind = match payload {
+        Payload::Text => TEXT,
+        Payload::Binary => BINARY,
+        Payload::Ping => PING,
+    };
+    match len {
+        ..=SHORT_LEN_MAX => out.put_slice(&[FINAL | kind, len as u8]),
+        126..=0xffff => out.put_slice(&[FINAL | kind, 126, (len >> 8) as u8, len as u8]),
+        _ => {
+            out.put_slice(&[FINAL | kind, 127]);
+            out.put_u64(len as u64);
+        }
+    }
+}
+
+/// The length of the first frames of an output that begins with one. The last of them may end beyond the slices.
+fn whole_frames_len(output: &[IoSlice<'_>]) -> usize {
+    let (mut start, mut end) = (0, 0);
+    for slice in output {
+        // A header is appended at once, so it lies in one slice.
+        while end < PART_LEN
+            && let Some([_, short_len, rest @ ..]) = slice.get(end - start..)
+        {
+            let long_len = &rest[..long_len_size(*short_len)];
+            end += 2 + long_len.len() + payload_len(*short_len, long_len) as usize;
+        }
+        start += slice.len();
+        if end < start {
+            break;
+        }
+    }
+    end
 }
 
 #[derive(Default)]
 struct WebSocket {
     /// `None` once the connection is upgraded.
     settings: Option<Arc<Settings>>,
+    has_messages: bool,
+    /// What the session has not been told yet.
+    upgrade: Option<Box<Upgrade>>,
+    has_pong: bool,
     /// An incomplete request, frame header or control frame.
     held: Vec<u8>,
     /// How much of the current data frame's payload has yet to arrive, and the mask from its next byte on.
@@ -72,12 +118,19 @@ struct WebSocket {
     /// The payload of the latest ping that has no answer yet. Earlier ones need none.
     ping: Option<Vec<u8>>,
     /// The response, a pong, or a frame's header. It is written before `unwritten_len` bytes of the output.
-    unsent: Vec<u8>,
+    unsent: BytesMut,
     unwritten_len: usize,
     /// Set when the input has ended: the status for the close frame.
     end: Option<u16>,
     /// What the client did wrong, until it is logged.
     fault: Option<&'static str>,
+}
+
+/// A request of `len` bytes that is upgraded.
+struct Accepted {
+    len: usize,
+    response: String,
+    credentials: Option<PlainCredentials>,
 }
 
 /// An HTTP status, and the reason for the log.
@@ -114,11 +167,11 @@ impl Layer for WebSocket {
                 if let Some(payload) = self.ping.take() {
                     self.send_control(PONG, &payload);
                 }
-                self.unwritten_len = output.iter().map(|slice| slice.len()).sum::<usize>().min(PART_LEN - 4);
-                match self.unwritten_len {
-                    0 => {}
-                    len @ ..=SHORT_LEN_MAX => self.unsent.extend([FINAL | BINARY, len as u8]),
-                    len => self.unsent.extend([FINAL | BINARY, 126, (len >> 8) as u8, len as u8]),
+                if self.has_messages {
+                    self.unwritten_len = whole_frames_len(output);
+                } else if !output.is_empty() {
+                    self.unwritten_len = output.iter().map(|slice| slice.len()).sum::<usize>().min(PART_LEN - 4);
+                    put_header(&mut self.unsent, Payload::Binary, self.unwritten_len);
                 }
             }
             let mut slices = [IoSlice::new(&self.unsent); SLICES + 1];
@@ -130,7 +183,7 @@ impl Layer for WebSocket {
             }
             let written = below.write(&slices[..count])?;
             let own = written.min(self.unsent.len());
-            self.unsent = self.unsent[own..].to_vec();
+            self.unsent = self.unsent[own..].into();
             self.unwritten_len -= written - own;
             if written == 0 || written > own {
                 return Ok(written - own);
@@ -152,6 +205,12 @@ impl Layer for WebSocket {
     }
 
     fn report(&mut self, session: &mut Session) {
+        if let Some(upgrade) = self.upgrade.take() {
+            session.on_upgraded(*upgrade);
+        }
+        if std::mem::take(&mut self.has_pong) {
+            session.on_pong();
+        }
         if let Some(reason) = self.fault.take() {
             tracing::warn!(peer = %session.endpoints().peer, reason, "a client's WebSocket failed");
         }
@@ -164,6 +223,10 @@ impl Layer for WebSocket {
 }
 
 impl WebSocket {
+    fn new(settings: &Arc<Settings>) -> Self {
+        Self { settings: Some(Arc::clone(settings)), has_messages: settings.has_messages, ..Self::default() }
+    }
+
     fn receive(&mut self, bytes: &[u8], input: &mut BytesMut) {
         let Some(settings) = &self.settings else {
             if let Err((status, reason)) = self.decode(bytes, input) {
@@ -175,13 +238,14 @@ impl WebSocket {
         self.held.extend_from_slice(&bytes[..bytes.len().min(REQUEST_LEN_MAX - earlier)]);
         match settings.answer(&self.held) {
             Ok(None) => {}
-            Ok(Some((len, response))) => {
-                (self.settings, self.held, self.unsent) = (None, Vec::new(), response.into());
+            Ok(Some(Accepted { len, response, credentials })) => {
+                (self.settings, self.held, self.unsent) = (None, Vec::new(), response.as_str().into());
+                self.upgrade = self.has_messages.then(|| Box::new(Upgrade { framing: put_header, credentials }));
                 self.receive(&bytes[len - earlier..], input);
             }
             Err((status, reason)) => {
                 let headers = "connection: close\r\nsec-websocket-version: 13\r\ncontent-length: 0";
-                self.unsent = format!("HTTP/1.1 {status}\r\n{headers}\r\n\r\n").into();
+                self.unsent = format!("HTTP/1.1 {status}\r\n{headers}\r\n\r\n").as_str().into();
                 (self.end, self.fault) = (Some(PROTOCOL_ERROR), Some(reason));
             }
         }
@@ -219,14 +283,12 @@ impl WebSocket {
         let (mask, payload) = rest.split_first_chunk_mut().expect("the header is complete");
         unmask(payload, *mask);
         match (first & !FINAL, first & FINAL > 0) {
-            (TEXT, _) => return Err((UNSUPPORTED_DATA, "a frame has text")),
-            (kind @ (BINARY | CONTINUATION), is_final) if (kind == CONTINUATION) == self.is_fragmented => {
-                let long = long_len.iter().map(|byte| u64::from(*byte)).reduce(|len, byte| len << 8 | byte);
-                (self.unread_len, self.mask, self.is_fragmented) =
-                    (long.unwrap_or_else(|| short_len.into()), *mask, !is_final);
+            (TEXT, _) if !self.has_messages => return Err((UNSUPPORTED_DATA, "a frame has text")),
+            (kind @ (TEXT | BINARY | CONTINUATION), is_final) if (kind == CONTINUATION) == self.is_fragmented => {
+                (self.unread_len, self.mask, self.is_fragmented) = (payload_len(short_len, long_len), *mask, !is_final);
             }
             (PING, true) => self.ping = Some(payload.to_vec()),
-            (PONG, true) => {}
+            (PONG, true) => self.has_pong = self.has_messages,
             (CLOSE, true) => self.end = Some(NORMAL),
             _ => return Err((PROTOCOL_ERROR, "a frame has an unexpected type or flag")),
         }
@@ -258,6 +320,11 @@ fn long_len_size(short_len: u8) -> usize {
     }
 }
 
+fn payload_len(short_len: u8, long_len: &[u8]) -> u64 {
+    let long = long_len.iter().map(|byte| u64::from(*byte)).reduce(|len, byte| len << 8 | byte);
+    long.unwrap_or_else(|| short_len.into())
+}
+
 fn unmask(payload: &mut [u8], mask: [u8; 4]) {
     let (words, rest) = payload.as_chunks_mut();
     for word in words {
@@ -267,8 +334,8 @@ fn unmask(payload: &mut [u8], mask: [u8; 4]) {
 }
 
 impl Settings {
-    /// The length of the request that `bytes` begin with, and the response that upgrades it. `None` if it is incomplete.
-    fn answer(&self, bytes: &[u8]) -> Result<Option<(usize, String)>, Refused> {
+    /// Answers the request that `bytes` begin with. `None` if it is incomplete.
+    fn answer(&self, bytes: &[u8]) -> Result<Option<Accepted>, Refused> {
         const BAD: &str = "400 Bad Request";
         let mut headers = [httparse::EMPTY_HEADER; HEADERS_MAX];
         let mut request = httparse::Request::new(&mut headers);
@@ -300,17 +367,29 @@ impl Settings {
         if !self.origins.is_empty() && !values("origin").all(is_allowed) {
             return Err(("403 Forbidden", "the page's origin is not allowed"));
         }
-        let Some(subprotocol) = words("sec-websocket-protocol").find(|name| self.subprotocols.contains(name)) else {
-            return Err((BAD, "the request does not offer the listener's subprotocol"));
+        let offered = || words("sec-websocket-protocol").filter(|name| !name.is_empty());
+        let subprotocol = match self.subprotocols.iter().find(|own| offered().any(|name| name == **own)) {
+            Some(name) => format!("Sec-WebSocket-Protocol: {name}\r\n"),
+            None if self.has_messages && offered().next().is_none() => String::new(),
+            None => return Err((BAD, "the request does not offer the listener's subprotocol")),
         };
         let accept =
             STANDARD.encode(openssl::sha::sha1(format!("{key}258EAFA5-E914-47DA-95CA-C5AB0DC85B11").as_bytes()));
         let response = format!(
             "HTTP/1.1 101 Switching Protocols\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\
-             Sec-WebSocket-Accept: {accept}\r\nSec-WebSocket-Protocol: {subprotocol}\r\n\r\n"
+             Sec-WebSocket-Accept: {accept}\r\n{subprotocol}\r\n"
         );
-        Ok(Some((len, response)))
+        Ok(Some(Accepted { len, response, credentials: values("authorization").find_map(basic_login) }))
     }
+}
+
+/// Reads the header `Authorization: Basic …` (RFC 7617).
+fn basic_login(header: &str) -> Option<PlainCredentials> {
+    let (_, encoded) = header.split_once(' ').filter(|(scheme, _)| scheme.eq_ignore_ascii_case("basic"))?;
+    let decoded = STANDARD.decode(encoded.trim()).ok()?;
+    let colon = decoded.iter().position(|byte| *byte == b':')?;
+    let user = str::from_utf8(&decoded[..colon]).ok()?.to_owned();
+    Some(PlainCredentials { user, password: decoded[colon + 1..].to_vec().into() })
 }
 
 #[cfg(test)]

@@ -6,8 +6,9 @@ use bytes::BytesMut;
 use warren_directory::alarms::ActiveAlarms;
 use warren_directory::direct_reply::CountGuard;
 use warren_directory::statistics::Traffic;
+use warren_machines::auth::PlainCredentials;
 use warren_model::exchange::TURN_STEPS_MAX;
-use warren_model::output::Output;
+use warren_model::output::{Output, Sink as _};
 use warren_proto::record::Outcome;
 
 use super::events::Event;
@@ -24,6 +25,27 @@ pub(super) struct SentDelivery {
     pub(super) message: Option<u64>,
     /// The message's size as the queue counts it.
     pub(super) len: u32,
+}
+
+/// What a protocol must know of a layer that carries messages instead of a byte stream, as WebSocket can.
+#[derive(Debug)]
+pub struct Upgrade {
+    /// The protocol calls this before each of its frames.
+    pub framing: Framing,
+    /// The login that the client has given in its HTTP request.
+    pub credentials: Option<PlainCredentials>,
+}
+
+/// Appends the layer's header for a payload of this kind and length.
+pub type Framing = fn(&mut BytesMut, Payload, usize);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Payload {
+    /// It must be UTF-8.
+    Text,
+    Binary,
+    /// The client's layer answers it, even while the client's own code does not run.
+    Ping,
 }
 
 /// What a session knows of its socket.
@@ -64,9 +86,36 @@ pub(super) struct Io {
     /// When bytes were last written or a heartbeat was put into the output.
     pub(super) sent_ms: u64,
     pub(super) written_ms: u64,
+    upgrade: Option<Box<Upgrade>>,
+    pinged_ms: u64,
 }
 
 impl Session {
+    pub fn on_upgraded(&mut self, upgrade: Upgrade) {
+        self.io.upgrade = Some(Box::new(upgrade));
+    }
+
+    /// `None` if the output is a plain byte stream.
+    #[inline]
+    pub fn upgrade(&self) -> Option<&Upgrade> {
+        self.io.upgrade.as_deref()
+    }
+
+    /// Pings a client once whose heartbeat is late: browsers slow down the timers of hidden pages.
+    pub(super) fn ping_if_late(&mut self) {
+        let (alive_ms, io) = (self.last_alive_ms(), &mut self.io);
+        let is_late = io.heartbeat_ms > 0 && self.now_ms >= alive_ms + io.heartbeat_ms * 5 / 4;
+        if let Some(upgrade) = io.upgrade.as_ref().filter(|_| is_late && io.pinged_ms <= alive_ms) {
+            (upgrade.framing)(io.output.buffer(), Payload::Ping, 0);
+            io.pinged_ms = self.now_ms;
+        }
+    }
+
+    /// The answer to a ping counts as a heartbeat.
+    pub fn on_pong(&mut self) {
+        self.io.received_ms = self.now_ms;
+    }
+
     pub(super) fn on_received(&mut self, read: usize) {
         self.io.received_ms = self.now_ms;
         self.io.traffic.recv_oct += read as u64;

@@ -267,6 +267,7 @@ impl Session {
         } else if self.phase == Phase::Switching {
             self.try_open(&self.vhost.clone());
         } else if self.phase == Phase::Running {
+            self.ping_if_late();
             // A blocked client that has hung up with data still unsent is only noticed when it is written to.
             let pause_ms = if self.is_blocked() { HANG_UP_POLL_MS } else { u64::MAX };
             if heartbeat_ms > 0 && now_ms >= self.last_alive_ms() + 2 * heartbeat_ms {

@@ -42,7 +42,7 @@ impl Session {
         let Some(Ledger { unacked, transaction, prefetch, tally, .. }) = self.ledgers.get(channel) else {
             return Ok(());
         };
-        if let Tags::One(tag) | Tags::Through(tag) = tags
+        if let Tags::One(tag) | Tags::Through(tag) | Tags::OfConsumer(_, tag) = tags
             && !unacked.contains(tag)
         {
             return precondition(format!("unknown delivery tag {tag}"));

@@ -21,6 +21,8 @@ pub enum Tags {
     Through(u64),
     /// The deliveries from the first tag to the second, both included, as far as they are unsettled.
     Range(u64, u64),
+    /// The delivery with the second tag, and the earlier ones to the same consumer from the first tag on.
+    OfConsumer(u64, u64),
     All,
 }
 
@@ -86,20 +88,31 @@ impl Unacked {
 
     /// Whether the delivery with this tag is unsettled.
     pub(super) fn contains(&self, tag: u64) -> bool {
-        matches!(self.entries.get(self.start(tag)), Some((found, Some(_))) if *found == tag)
+        self.get(tag).is_some()
+    }
+
+    fn get(&self, tag: u64) -> Option<&UnackedMessage> {
+        self.entries.get(self.start(tag)).filter(|(found, _)| *found == tag)?.1.as_ref()
     }
 
     /// Removes messages, oldest first. Returns how many entries it has visited, holes included.
     pub(super) fn take(&mut self, tags: Tags, mut each: impl FnMut(u64, UnackedMessage)) -> usize {
-        let (first, last) = match tags {
-            Tags::One(tag) => (tag, tag),
-            Tags::Through(last) => (0, last),
-            Tags::Range(first, last) => (first, last),
-            Tags::All => (0, u64::MAX),
+        let (first, last, consumer) = match tags {
+            Tags::One(tag) => (tag, tag, None),
+            Tags::Through(last) => (0, last, None),
+            Tags::Range(first, last) => (first, last, None),
+            Tags::OfConsumer(first, last) => match self.get(last) {
+                Some(message) => (first.min(last), last, Some(message.consumer)),
+                None => return 0,
+            },
+            Tags::All => (0, u64::MAX, None),
         };
         self.take_if(first, last, |tag, message| {
-            each(tag, *message);
-            true
+            let is_selected = consumer.is_none_or(|consumer| consumer == message.consumer);
+            if is_selected {
+                each(tag, *message);
+            }
+            is_selected
         })
     }
 

@@ -74,7 +74,7 @@ pub(super) fn of(
             .iter()
             .any(|one| one[field] == client["user"] && !(is_elsewhere && one["vhost"] == vhost))
     };
-    let speaks_other = |one: &Value| ["STOMP", "stream"].iter().any(|name| text(one, "protocol").contains(name));
+    let speaks_other = |one: &Value| text(one, "protocol").contains("stream");
     let clients = &listing.connections;
     find(clients, "protocol", &speaks_other, "clients use protocols that Warren lacks");
     find(
@@ -82,6 +82,12 @@ pub(super) fn of(
         "user",
         &|one| text(one, "protocol").contains("MQTT"),
         "MQTT clients are not relayed, and change their address at the switch; retained messages are not moved",
+    );
+    find(
+        clients,
+        "user",
+        &|one| text(one, "protocol").contains("STOMP"),
+        "STOMP clients are not relayed, and change their address at the switch; their durable queues are moved",
     );
     find(
         clients,

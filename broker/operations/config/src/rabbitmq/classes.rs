@@ -8,7 +8,8 @@ use std::sync::LazyLock;
 use crate::sections::settings::{Entry, Note};
 
 /// An unknown key below these may be a restriction.
-const GUARDED: &str = "{ssl_options,*.ssl_options,auth_*,management,prometheus,definitions,mqtt,web_mqtt}";
+const GUARDED: &str =
+    "{ssl_options,*.ssl_options,auth_*,management,prometheus,definitions,mqtt,web_mqtt,stomp,web_stomp}";
 
 static ROWS: LazyLock<Vec<Row>> = LazyLock::new(|| rows(include_str!("classes.txt")));
 

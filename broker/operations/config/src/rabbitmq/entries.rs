@@ -284,6 +284,8 @@ fn flatten(key: &str, term: &Term, place: Place, locate: &mut dyn FnMut(&str) ->
             | "listeners.ssl"
             | "mqtt.listeners.tcp"
             | "mqtt.listeners.ssl"
+            | "stomp.listeners.tcp"
+            | "stomp.listeners.ssl"
             | "auth_mechanisms"
             | "management.cors.allow_origins"
             | NODES,
@@ -472,7 +474,7 @@ pub(super) fn take_below(entries: &mut Vec<Entry>, prefix: &str) -> Vec<Entry> {
 /// Removes the list `key`, and returns its items and the place of its last entry; `None` if it is not set. An item
 /// overrides an earlier one with its key. The key itself with `none` empties the list for good, and without a value
 /// begins a new one.
-pub fn take_list(entries: &mut Vec<Entry>, key: &str) -> Option<(Vec<Entry>, Place)> {
+pub(super) fn take_list(entries: &mut Vec<Entry>, key: &str) -> Option<(Vec<Entry>, Place)> {
     let all = take_below(entries, key);
     let place = all.last()?.place.clone();
     let (mut items, mut is_none) = (Vec::<Entry>::new(), false);
@@ -490,7 +492,7 @@ pub fn take_list(entries: &mut Vec<Entry>, key: &str) -> Option<(Vec<Entry>, Pla
 
 /// Removes and returns the last entry with one of the keys, which are separated by spaces. The entries that it overrides
 /// are removed too, but not those that have another of the keys and another value.
-pub fn take(entries: &mut Vec<Entry>, keys: &str) -> Option<Entry> {
+pub(super) fn take(entries: &mut Vec<Entry>, keys: &str) -> Option<Entry> {
     let has_key = |entry: &Entry| keys.split(' ').any(|key| key == entry.key);
     let last = entries.iter().rfind(|entry| has_key(entry))?.clone();
     entries.retain(|entry| entry.key != last.key && !(has_key(entry) && entry.value == last.value));

@@ -107,7 +107,7 @@ fn amqp_listeners(entries: &mut Vec<Entry>, out: &mut Translation) -> Result<(),
 }
 
 /// The host of a listener for all interfaces.
-pub fn everywhere() -> &'static str {
+pub(super) fn everywhere() -> &'static str {
     match TcpListener::bind("[::]:0") {
         Ok(_) if !is_ipv6_only() => "[::]",
         _ => "0.0.0.0",
@@ -115,7 +115,7 @@ pub fn everywhere() -> &'static str {
 }
 
 /// Takes a list of ports and addresses; `None` if it is not set.
-pub fn listeners(entries: &mut Vec<Entry>, key: &str) -> Result<Option<(Vec<String>, Place)>, Error> {
+pub(super) fn listeners(entries: &mut Vec<Entry>, key: &str) -> Result<Option<(Vec<String>, Place)>, Error> {
     let Some((items, place)) = take_list(entries, key) else { return Ok(None) };
     let mut all = BTreeSet::new();
     for entry in items {
@@ -132,7 +132,7 @@ pub fn listeners(entries: &mut Vec<Entry>, key: &str) -> Result<Option<(Vec<Stri
     Ok(Some((all.iter().filter(|address| !is_covered(address)).cloned().collect(), place)))
 }
 
-pub fn address(host: &str, port: &str) -> String {
+pub(super) fn address(host: &str, port: &str) -> String {
     match host.contains(':') && !host.starts_with('[') {
         true => format!("[{host}]:{port}"),
         false => format!("{host}:{port}"),

@@ -12,6 +12,7 @@ const OWNERS: &[(&str, &[&str])] = &[
     ("management.tls_", &["management.ssl", "management.ssl.ssl_opts", "management.listener.ssl_opts"]),
     ("prometheus.tls_", &["prometheus.ssl", "prometheus.ssl.ssl_opts"]),
     ("mqtt.websocket_tls_", &["web_mqtt.ssl"]),
+    ("stomp.websocket_tls_", &["web_stomp.ssl"]),
     ("bridge.tls_", &["amqp_client.ssl_options"]),
     ("oauth2.tls_", &["auth_oauth2.https"]),
     ("ldap.tls_", &["auth_ldap.ssl_options"]),
@@ -21,9 +22,14 @@ const OWNERS: &[(&str, &[&str])] = &[
 /// As in RabbitMQ, Erlang `terms` replace all TLS options that `conf` has for a listener. Terms without a certificate
 /// could not serve it alone, and so add to them.
 pub(super) fn drop_replaced(conf: &mut Vec<Entry>, terms: &[Entry], out: &mut Translation) {
-    for prefix in
-        ["ssl_options.", "management.ssl.", "management.listener.ssl_opts.", "prometheus.ssl.", "web_mqtt.ssl."]
-    {
+    for prefix in [
+        "ssl_options.",
+        "management.ssl.",
+        "management.listener.ssl_opts.",
+        "prometheus.ssl.",
+        "web_mqtt.ssl.",
+        "web_stomp.ssl.",
+    ] {
         let Some(new) = certificate(terms, prefix) else { continue };
         let is_replaced = |old: &mut Entry| old.key.starts_with(prefix) && matches!(old.place, Place::File { .. });
         for Entry { key, place, .. } in conf.extract_if(.., is_replaced) {
@@ -38,7 +44,13 @@ fn certificate<'a>(entries: &'a [Entry], prefix: &str) -> Option<&'a Entry> {
 
 /// Must precede the translation of the HTTP listeners, because a certificate implies their TLS port.
 pub(super) fn translate(entries: &mut Vec<Entry>, out: &mut Translation) -> Result<(), Error> {
-    for (prefix, port) in [("management.ssl.", "15671"), ("prometheus.ssl.", "15691"), ("web_mqtt.ssl.", "15676")] {
+    let ports = [
+        ("management.ssl.", "15671"),
+        ("prometheus.ssl.", "15691"),
+        ("web_mqtt.ssl.", "15676"),
+        ("web_stomp.ssl.", "15673"),
+    ];
+    for (prefix, port) in ports {
         if let Some(entry) = certificate(entries, prefix) {
             let implied = Entry { key: format!("{prefix}port"), value: port.into(), place: entry.place.clone() };
             entries.insert(0, implied);

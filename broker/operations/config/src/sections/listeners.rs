@@ -42,7 +42,12 @@ pub struct WebSocket {
     pub path: String,
     /// Empty: all.
     pub origins: Vec<String>,
+    /// The best one first.
     pub subprotocols: &'static [&'static str],
+    /// Whether each of the protocol's frames is one message, which may be text.
+    pub has_messages: bool,
+    /// 0: no limit but the protocol's.
+    pub connections_max: usize,
 }
 
 impl Config {
@@ -113,7 +118,7 @@ mod tests {
         assert_eq!(those(|listener| listener.expects_proxy), ["http", "https"]);
         assert_eq!(
             those(|listener| listener.tls.is_some()),
-            ["amqp/ssl", "mqtt/ssl", "https/web-mqtt", "https", "https/prometheus"]
+            ["amqp/ssl", "mqtt/ssl", "https/web-mqtt", "stomp/ssl", "https/web-stomp", "https", "https/prometheus"]
         );
     }
 }

@@ -5,11 +5,16 @@ use std::collections::BTreeSet;
 use std::fmt::Debug;
 use std::sync::OnceLock;
 
+use warren_proto::tls::Settings as TlsSettings;
+
 use crate::error::{Conflict, Error};
-use crate::options::{self, Opt};
-use crate::sections::Config;
-use crate::sections::listeners::Listener;
+use crate::options::Spelling::{Count, Path, Switch};
+use crate::options::parsers::{addresses, count, switch, texts, url_path};
+use crate::options::{self, Opt, fields, prefixed};
+use crate::sections::listeners::{self, Listener};
 use crate::sections::settings::{Entry, Translation};
+use crate::sections::{Config, tls};
+use crate::values::Address;
 
 /// Each protocol's section, with its defaults.
 static DEFAULTS: OnceLock<Vec<Box<dyn Section>>> = OnceLock::new();
@@ -70,6 +75,57 @@ pub fn section_options<S: Section>(name: &'static str, own: Vec<Opt<S>>) -> Vec<
     all
 }
 
+/// The options of a protocol's listeners for WebSocket.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct WebSocket {
+    pub listen: Vec<Address>,
+    pub tls_listen: Vec<Address>,
+    path: String,
+    allow_origins: Vec<String>,
+    proxy_protocol: bool,
+    connections_max: usize,
+    /// See [`Tls::for_https`](crate::Tls::for_https).
+    pub tls: TlsSettings,
+}
+
+impl Default for WebSocket {
+    fn default() -> Self {
+        let (listen, tls_listen, allow_origins, proxy_protocol, connections_max, tls) = Default::default();
+        Self { listen, tls_listen, path: "/ws".into(), allow_origins, proxy_protocol, connections_max, tls }
+    }
+}
+
+impl WebSocket {
+    /// The options, with RabbitMQ's keys for the path, the PROXY protocol and the limit of connections.
+    pub fn options([path_key, proxy_key, limit_key]: [&'static str; 3]) -> Vec<Opt<Self>> {
+        let own = fields!(WebSocket {
+            /// Where clients connect with WebSocket; empty: disabled
+            listen => addresses(),
+            /// The same with TLS
+            tls_listen => addresses(),
+            /// The path in their URLs
+            path => url_path().rabbitmq(path_key, Path),
+            /// Sites whose pages may connect; empty: all
+            allow_origins => texts("ORIGIN,..."),
+            /// They come through a proxy that announces their addresses with the PROXY protocol
+            proxy_protocol => switch().rabbitmq(proxy_key, Switch),
+            /// Maximum connections with WebSocket, and as many again with TLS; 0: only connections_max applies
+            connections_max => count().rabbitmq(limit_key, Count),
+            tls => tls::options("tls_", &["server_name"]),
+        });
+        prefixed("websocket_", own)
+    }
+
+    /// Makes a listener one for WebSocket. See [`listeners::WebSocket`].
+    pub fn serve(&self, listener: Listener, subprotocols: &'static [&'static str], has_messages: bool) -> Listener {
+        let (path, origins, connections_max) = (self.path.clone(), self.allow_origins.clone(), self.connections_max);
+        let websocket = Some(listeners::WebSocket { path, origins, subprotocols, has_messages, connections_max });
+        let mut listener = listener.proxy(self.proxy_protocol);
+        listener.websocket = websocket;
+        listener
+    }
+}
+
 /// The sections of all protocols.
 #[derive(Debug)]
 pub struct Sections(Vec<Box<dyn Section>>);
@@ -95,7 +151,9 @@ impl Sections {
 impl Default for Sections {
     fn default() -> Self {
         #[cfg(test)]
-        DEFAULTS.get_or_init(|| vec![Box::<crate::mqtt::options::Mqtt>::default()]);
+        DEFAULTS.get_or_init(|| {
+            vec![Box::<crate::mqtt::options::Mqtt>::default(), Box::<crate::stomp::options::Stomp>::default()]
+        });
         Self(DEFAULTS.get_or_init(Vec::new).iter().map(|section| section.boxed()).collect())
     }
 }

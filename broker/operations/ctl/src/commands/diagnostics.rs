@@ -194,7 +194,7 @@ pub(super) fn queries() -> Vec<Command> {
             .ignores("[COLUMNS]... --stream=STREAM --reference=REFERENCE")
             .aliases(
                 "list_channel_interceptors \
-                 list_operator_policies_with_classic_queue_mirroring list_stomp_connections \
+                 list_operator_policies_with_classic_queue_mirroring \
                  list_policies_with_classic_queue_mirroring list_stream_consumer_groups list_stream_consumers \
                  list_stream_group_consumers list_stream_publishers list_trust_store_certificates",
             )

@@ -11,11 +11,12 @@ use warren_codec::amqp091::Method;
 
 use super::history::{Key, Receipt, Sending};
 use super::{CALL_TIMEOUT, Shared, State, mqtt::Session};
-use crate::amqp10::{self, receiver::Receiver, sender::Sender};
-use crate::connection::{self, GOODBYE};
+use crate::connection;
 use crate::options::Protocol;
 use crate::template::{Template, filler, numbers_of};
-use crate::{Error, meter::now_ns, pace::Pace, topology::consume, window::Window};
+use crate::{
+    Error, consumer::Receiver, meter::now_ns, pace::Pace, publisher::Sender, topology::consume, window::Window,
+};
 
 /// The shortest heartbeat timeout that AMQP can express. A peer counts as dead after twice this time of silence.
 const HEARTBEAT_S: u16 = 1;
@@ -71,16 +72,16 @@ pub(super) async fn run(shared: Arc<Shared>, index: u32) {
         let away_since = (node != home).then(|| shared.state().repaired);
         let served = async {
             let (uri, is_publisher) = (&options.uri[node], index < options.publishers);
-            let (mut sender, mut receiver) = (None, None);
+            let (mut template, mut sender, mut receiver) = (None, Sender::Amqp091, None);
             let connection = match (&mut session, options.protocol) {
                 (Some(session), _) => session.resume(&shared, uri).await?,
-                (None, Protocol::Amqp10) if is_publisher => {
+                (None, Protocol::Amqp10 | Protocol::Stomp) if is_publisher => {
                     let (connection, mut templates, link) =
                         Sender::open(uri, options, &[options.queue_name(queue)]).await?;
-                    sender = templates.pop().zip(Some(link));
+                    (template, sender) = (templates.pop(), link);
                     connection
                 }
-                (None, Protocol::Amqp10) => {
+                (None, Protocol::Amqp10 | Protocol::Stomp) => {
                     let (connection, link) = Receiver::open(uri, options, &[queue]).await?;
                     receiver = link;
                     connection
@@ -92,13 +93,13 @@ pub(super) async fn run(shared: Arc<Shared>, index: u32) {
             match (&mut session, is_publisher) {
                 (Some(session), true) => session.publish(&mut client, &mut outbox.pace).await,
                 (Some(session), false) => session.consume(&mut client).await,
-                (None, true) => client.publish(&mut outbox, sender).await,
-                (None, false) => client.consume(receiver).await,
+                (None, true) => client.publish(&mut outbox, template, &mut sender).await,
+                (None, false) => client.consume(&mut receiver).await,
             }?;
-            match options.protocol {
-                Protocol::Mqtt311 | Protocol::Mqtt5 => crate::mqtt::close(&mut client.connection).await,
-                Protocol::Amqp10 => amqp10::close(&mut client.connection).await,
-                Protocol::Amqp091 => Ok(client.connection.close(GOODBYE).await?),
+            match &mut receiver {
+                _ if options.is_mqtt() => crate::mqtt::close(&mut client.connection).await,
+                Some(receiver) => receiver.close(&mut client.connection).await,
+                None => sender.close(&mut client.connection).await,
             }
         };
         if let Err(error) = served.await {
@@ -148,10 +149,14 @@ impl Client<'_> {
         Ok(stays)
     }
 
-    /// `link` is that of AMQP 1.0, with its message.
-    async fn publish(&mut self, outbox: &mut Outbox, link: Option<(Template, Sender)>) -> Result<(), Error> {
+    /// AMQP 0-9-1 has no `template` yet.
+    async fn publish(
+        &mut self,
+        outbox: &mut Outbox,
+        template: Option<Template>,
+        sender: &mut Sender,
+    ) -> Result<(), Error> {
         let options = &self.shared.options;
-        let (template, mut sender) = link.unzip();
         let template = template.unwrap_or_else(|| {
             self.connection.send(&Method::ConfirmSelect { no_wait: false });
             Template::new(options, options.queue_name(self.queue), self.connection.tuning.frame_max)
@@ -164,7 +169,7 @@ impl Client<'_> {
             let State { history, watches, is_ending, .. } = &mut *self.shared.state();
             let (sendings, watch) =
                 (history.sendings.entry(self.index).or_default(), &mut watches[self.index as usize]);
-            let mut settle = |tag, multiple, is_ack| {
+            sender.read(&mut self.connection, |tag, multiple, is_ack| {
                 let _unknown_tag = window.settle(tag, multiple, |attempt| {
                     let sending = &mut sendings[attempt as usize - 1];
                     sending.confirmed = is_ack;
@@ -177,28 +182,15 @@ impl Client<'_> {
                 if is_ack {
                     watch.on_progress();
                 }
-            };
-            if let Some(sender) = &mut sender {
-                sender.read(&mut self.connection.socket, |tag, is_accepted| {
-                    settle(tag, false, is_accepted);
-                    Ok(())
-                })?;
-            } else {
-                while let Some(event) = self.connection.next_event()? {
-                    if let Event::Confirm { tag, multiple, is_ack } = event {
-                        settle(tag, multiple, is_ack);
-                    }
-                }
-            }
+                Ok(())
+            })?;
             while window.unconfirmed() < options.confirm as usize
-                && sender.as_ref().is_none_or(|sender| sender.room() > 0)
+                && sender.room(&self.connection) > 0
                 && outbox.pace.due(now_ns()) > 0
                 && let Some(message) = again.pop_first().or_else(|| (!*is_ending).then_some(outbox.messages + 1))
             {
                 let frames = template.put(&mut self.connection.socket.output, self.index.into(), sendings.len() as u64);
-                if let Some(sender) = &mut sender {
-                    sender.number(frames);
-                }
+                sender.number(frames);
                 sendings.push(Sending { message, channel: self.channel, confirmed: false });
                 window.sent(1, sendings.len() as u64);
                 outbox.messages = outbox.messages.max(message);
@@ -210,8 +202,8 @@ impl Client<'_> {
         Ok(())
     }
 
-    /// `link` is that of AMQP 1.0.
-    async fn consume(&mut self, mut link: Option<Receiver>) -> Result<(), Error> {
+    /// AMQP 0-9-1 has no `link`.
+    async fn consume(&mut self, link: &mut Option<Receiver>) -> Result<(), Error> {
         let (options, filler) = (&self.shared.options, filler(self.shared.options.size));
         // The position of this connection's receipts in the history.
         let position = {
@@ -227,7 +219,7 @@ impl Client<'_> {
         while self.turn().await? {
             let (State { history, watches, .. }, mut last) = (&mut *self.shared.state(), None);
             let (receipts, connection) = (&mut history.receipts[position], &mut self.connection);
-            if let Some(link) = &mut link {
+            if let Some(link) = link {
                 let (before, mut key) = (receipts.len(), DAMAGED);
                 while let Some((id, redelivered)) =
                     link.next_delivery(&mut connection.socket, |body| key = receipt(body, &filler, false).key)?
@@ -236,7 +228,7 @@ impl Client<'_> {
                     last = Some(id);
                 }
                 if let Some(id) = last {
-                    amqp10::receiver::accept(&mut connection.socket, id as u32, (receipts.len() - before) as u32);
+                    link.acknowledge(&mut connection.socket, id, (receipts.len() - before) as u32);
                     link.grant(&mut connection.socket);
                 }
             } else {

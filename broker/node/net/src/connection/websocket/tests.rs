@@ -13,8 +13,13 @@ const REQUEST: &str = "GET /ws?token=1 HTTP/1.1\r\nHost: a\r\nUpgrade: WebSocket
 
 fn new() -> WebSocket {
     let origins = vec!["https://shop.example".into()];
-    let settings = Settings { path: "/ws".into(), origins, subprotocols: &["mqtt"] };
-    WebSocket { settings: Some(Arc::new(settings)), ..WebSocket::default() }
+    WebSocket::new(&Arc::new(Settings { path: "/ws".into(), origins, subprotocols: &["mqtt"], has_messages: false }))
+}
+
+fn with_messages() -> WebSocket {
+    let settings =
+        Settings { path: "/ws".into(), origins: Vec::new(), subprotocols: &["mqtt", "chat"], has_messages: true };
+    WebSocket::new(&Arc::new(settings))
 }
 
 fn frame(first: u8, payload: &[u8]) -> Vec<u8> {

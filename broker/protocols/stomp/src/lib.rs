@@ -1,0 +1,51 @@
+//! STOMP 1.0, 1.1 and 1.2, with RabbitMQ's destinations and headers.
+//!
+//! A connection is one channel of a session, and its messages are stored as AMQP 0-9-1's are. So the protocol has no state
+//! in the cluster, and no format of its own. [`Connection`] translates between bytes and the session, and uses no actor,
+//! socket or clock. `options` and `listing` serve operators.
+
+use std::sync::Arc;
+
+use warren_config::Config;
+use warren_machines::auth::Mechanism;
+use warren_protocol::{Descriptor, Ports};
+use warren_session::session::{Limits, Name, Offer};
+
+pub use self::connection::Connection;
+
+pub mod codec;
+mod connection;
+mod destination;
+mod fault;
+mod listing;
+mod message;
+mod options;
+mod queue;
+pub mod settings;
+
+/// All that STOMP adds to Warren.
+pub const DESCRIPTOR: Descriptor = Descriptor {
+    ports: Some(Ports { section: (options::SECTION, || Box::<options::Stomp>::default()), names: &NAMES, limits }),
+    commands: listing::commands,
+    verbs: listing::VERBS,
+    ..Descriptor::of(OFFER)
+};
+
+/// The protocol's names by version, the oldest first.
+const NAMES: [Name; 3] = [
+    Name { label: "stomp10", title: "STOMP 1.0", version: "{'STOMP',{1,0}}" },
+    Name { label: "stomp11", title: "STOMP 1.1", version: "{'STOMP',{1,1}}" },
+    Name { label: "stomp12", title: "STOMP 1.2", version: "{'STOMP',{1,2}}" },
+];
+
+/// How a listener serves this protocol.
+pub const OFFER: Offer = Offer { name: &NAMES[2], prefixes: &[], start: |session| Box::new(Connection::new(session)) };
+
+fn limits(config: &Config, limits: &mut Limits) -> usize {
+    let own: &options::Stomp = config.protocols.get();
+    limits.protocol = Some(Arc::new(own.protocol.clone()));
+    limits.handshake_timeout_ms = own.login_timeout_ms;
+    limits.mechanisms = Mechanism::ALL.to_vec();
+    limits.anonymous = own.anonymous(config);
+    own.connections_max
+}

@@ -43,6 +43,7 @@ mod renewals;
 mod repair;
 mod slow_disks;
 mod starts;
+mod stomp;
 mod streams;
 mod tls;
 mod tls_settings;

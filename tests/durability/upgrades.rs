@@ -13,6 +13,7 @@ use warren_tests::amqp::wire::Table;
 use warren_tests::cluster::{Cluster, NODES, PATIENCE, await_some, name};
 use warren_tests::load::{Load, declare};
 use warren_tests::program::warren;
+use warren_tests::stomp;
 
 use crate::members::ctl;
 use crate::releases::sample::{self, Origin, Sample};
@@ -38,7 +39,8 @@ impl Release {
 
     fn spawn(self, cluster: &mut Cluster, node: usize) {
         cluster.program = self.program();
-        cluster.spawn_with(node, if self == Self::Newer { &[NEXT_VERSION] } else { &[] });
+        let newer = [NEXT_VERSION, ("WARREN_STOMP_LISTEN", &cluster.stomp_address(node))];
+        cluster.spawn_with(node, if self == Self::Newer { &newer } else { &[] });
     }
 }
 
@@ -78,6 +80,19 @@ pub(crate) fn add_two_and_hold(cluster: &Cluster, node: usize, queue: &str) -> u
     held
 }
 
+/// Has a message pass a queue that the node `behind` leads, which also lists the connection.
+fn use_stomp(cluster: &Cluster, node: usize, behind: usize) {
+    let mut client = stomp::Client::connect(&cluster.stomp_address(node), "/");
+    client.call("SEND  destination:/queue/stomp");
+    cluster.lead(node, "stomp", behind);
+    client.call("SUBSCRIBE  destination:/queue/stomp  id:1");
+    client.expect("MESSAGE");
+    assert!(ctl(cluster, behind, &["list_connections", "protocol"]).contains("STOMP"));
+    client.call("UNSUBSCRIBE  id:1");
+    client.call("DISCONNECT");
+    ctl(cluster, node, &["delete_queue", "stomp"]);
+}
+
 /// The files below a directory, with their contents.
 fn files(directory: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     let paths = fs::read_dir(directory).expect("it exists").map(|entry| entry.expect("it can be listed").path());
@@ -106,6 +121,7 @@ fn a_cluster_is_upgraded_rolled_back_and_upgraded_for_good() {
         assert!(has_groups || new.is_err_and(|text| text.contains("enable_feature_flag")), "a new one is refused");
         assert_eq!(add_two_and_hold(&cluster, node, "ordered"), if has_groups { 1 } else { 4 + 2 * node });
         if let Some(behind) = (node + 1..NODES).next() {
+            use_stomp(&cluster, node, behind);
             let refusal = cluster.ctl(behind, &["enable_feature_flag", "all"]).expect_err("a node is behind");
             assert!(refusal.contains(&name(behind)) && !refusal.contains(&name(node)), "{refusal}");
         }

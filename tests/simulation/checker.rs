@@ -130,6 +130,8 @@ pub(crate) struct Checker {
     /// Deliveries to AMQP 1.0 clients, and their drains that were answered.
     pub(crate) transfers: u64,
     pub(crate) drains: u64,
+    /// Messages of STOMP clients that have had their receipt.
+    pub(crate) receipts: u64,
     /// Deliveries in strict order that have followed another message of their message group.
     pub(crate) successors: u64,
     pub(crate) routing: RoutingChecker,

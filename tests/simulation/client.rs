@@ -1,7 +1,8 @@
-//! Clients: they speak AMQP, publish, consume, lose their connections and come back.
+//! Clients: they speak AMQP or STOMP, publish, consume, lose their connections and come back.
 
 mod amqp10;
 mod features;
+pub(crate) mod stomp;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -46,6 +47,13 @@ pub(crate) enum Purpose {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Speaks {
+    Amqp091,
+    Amqp10,
+    Stomp,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Phase {
     Offline,
     Opening,
@@ -63,10 +71,10 @@ enum Phase {
 pub(crate) struct Client {
     pub(crate) id: u64,
     pub(crate) purpose: Purpose,
-    /// Whether the client speaks AMQP 1.0, and not 0-9-1.
-    pub(crate) is_amqp10: bool,
+    pub(crate) speaks: Speaks,
     mutation: Option<Mutation>,
     links: amqp10::Links,
+    stomp: stomp::State,
     features: features::State,
     phase: Phase,
     /// When the current phase began.
@@ -126,12 +134,13 @@ fn offset(header: &Header) -> Option<u64> {
 }
 
 impl Client {
-    pub(crate) fn new(id: u64, purpose: Purpose, is_amqp10: bool, mutation: Option<Mutation>) -> Self {
+    pub(crate) fn new(id: u64, purpose: Purpose, speaks: Speaks, mutation: Option<Mutation>) -> Self {
         Self {
             mutation,
             id,
             purpose,
-            is_amqp10,
+            speaks,
+            stomp: stomp::State::default(),
             links: amqp10::Links::default(),
             features: features::State::default(),
             phase: Phase::Offline,
@@ -198,7 +207,11 @@ impl Client {
         if std::mem::take(&mut self.starts_over) {
             self.position = 0;
         }
-        self.out.extend_from_slice(if self.is_amqp10 { frame10::SASL_HEADER } else { &frame::PROTOCOL_HEADER });
+        self.out.extend_from_slice(match self.speaks {
+            Speaks::Amqp091 => &frame::PROTOCOL_HEADER,
+            Speaks::Amqp10 => frame10::SASL_HEADER,
+            Speaks::Stomp => stomp::CONNECT,
+        });
     }
 
     /// Handles the loss of the socket.
@@ -208,7 +221,7 @@ impl Client {
         self.out.clear();
         self.assembling = None;
         self.next_tag = 1;
-        self.links = amqp10::Links::default();
+        (self.links, self.stomp) = Default::default();
         self.features = features::State::default();
         self.unconfirmed.clear();
         self.held.clear();
@@ -237,7 +250,7 @@ impl Client {
     }
 
     fn put(&mut self, channel: u16, method: &Method) {
-        if self.is_amqp10 {
+        if self.speaks == Speaks::Amqp10 {
             return frame10::put(&mut self.out, 0, &amqp10::disposition(method));
         }
         let spoiled = self.mutation.and_then(|mutation| mutation.spoil_method(method));
@@ -254,8 +267,10 @@ impl Client {
         checker: &mut Checker,
     ) {
         self.read.extend_from_slice(bytes);
-        if self.is_amqp10 {
-            return self.hear_amqp10(now_ms, options, checker);
+        match self.speaks {
+            Speaks::Amqp091 => {}
+            Speaks::Amqp10 => return self.hear_amqp10(now_ms, options, checker),
+            Speaks::Stomp => return self.hear_stomp(now_ms, options, random, checker),
         }
         loop {
             match frame::decode(&mut self.read, u32::MAX) {
@@ -624,11 +639,14 @@ impl Client {
         if self.phase != Phase::Running || self.is_paused {
             return;
         }
-        if self.is_amqp10 && self.purpose != Purpose::Publish {
+        if self.speaks == Speaks::Amqp10 && self.purpose != Purpose::Publish {
             self.grant(options, random, checker);
         }
         match self.purpose {
             Purpose::Publish => self.publish(options, random, checker),
+            Purpose::Consume(queue) if self.speaks == Speaks::Stomp => {
+                self.settle_stomp(queue, options, random, checker)
+            }
             Purpose::Consume(_) | Purpose::Letters(_) => self.settle(options, random, checker),
             Purpose::Read => self.read_on(random),
             Purpose::Feature(role) => self.play(role, options, random, checker),
@@ -682,14 +700,15 @@ impl Client {
 
     fn publish(&mut self, options: &Options, random: &mut Random, checker: &mut Checker) {
         let owed = (0..options.queues.len()).find(|queue| checker.owed.contains(&(self.id, *queue)));
+        let (first, mut unsent) = (self.next_tag, Vec::new());
         for _ in 0..random.from(1, options.burst) {
-            let is_held = self.is_amqp10 && !self.may_transfer();
+            let is_held = self.speaks == Speaks::Amqp10 && !self.may_transfer();
             let is_done = match self.draining {
                 true => owed.is_none() || !self.unconfirmed.is_empty(),
                 false => self.published >= options.messages,
             };
             if is_held || is_done || self.unconfirmed.len() as u64 >= options.window {
-                return;
+                break;
             }
             self.published += 1;
             let id = MessageId {
@@ -699,13 +718,16 @@ impl Client {
             };
             let len = random.below(options.body_max + 1) as usize;
             checker.published(id, self.connections, len, !options.queues[id.queue].quorum);
-            if self.is_amqp10 {
-                self.transfer(id.queue, &body(id, len), options);
-            } else {
-                self.basic_publish(id, len, options);
+            match self.speaks {
+                Speaks::Amqp091 => self.basic_publish(id, len, options),
+                Speaks::Amqp10 => self.transfer(id.queue, &body(id, len), options),
+                Speaks::Stomp => unsent.push((id, len)),
             }
             self.unconfirmed.insert(self.next_tag, id);
             self.next_tag += 1;
+        }
+        if !unsent.is_empty() {
+            self.send_all(first, &unsent, options, random);
         }
     }
 

@@ -494,7 +494,7 @@ impl World {
         let seat = &mut self.seats[at];
         seat.connection += 1;
         seat.server = Some((id, process.number, key));
-        process.accept(key, (at, seat.connection), seat.client.is_amqp10, now_us);
+        process.accept(key, (at, seat.connection), seat.client.speaks, now_us);
         seat.client.connected(now_ms);
         self.say_out(at);
     }

@@ -196,6 +196,16 @@ fn random_seeds_violate_no_invariant() {
     assert!(done >= least, "only {done} seeds in time, not {least}");
 }
 
+/// Runs a fifth as many seeds, or for a fifth of the time.
+#[test]
+fn random_seeds_with_stomp_violate_no_invariant() {
+    let (first, count, limit) = wanted_seeds();
+    let (done, violations, sum) = seeds(client::stomp::FIRST_SEED + first, count.div_ceil(5), limit / 5);
+    println!("with STOMP: {done} runs, {} receipts among {} confirms", sum.receipts, sum.confirmed);
+    assert!(violations.is_empty(), "{violations:?}");
+    assert!(sum.receipts > 0 && sum.delivered > 0, "nothing happened");
+}
+
 /// Runs a tenth as many seeds, or for a tenth of the time.
 #[test]
 fn random_seeds_with_login_backends_violate_no_invariant() {

@@ -207,9 +207,13 @@ pub(crate) enum Mutation {
     ForgetsKeys,
     /// A queue takes messages for repeats that have another key.
     ConfusesKeys,
+    /// STOMP's COMMIT has its receipt before its messages are confirmed.
+    AnswersCommitAtOnce,
+    /// STOMP's ABORT performs its transaction.
+    CommitsAbort,
 }
 
-pub(crate) const ALL: [Mutation; 93] = [
+pub(crate) const ALL: [Mutation; 95] = [
     Mutation::NeverSyncs,
     Mutation::ForgetsVote,
     Mutation::ForgetsTail,
@@ -303,6 +307,8 @@ pub(crate) const ALL: [Mutation; 93] = [
     Mutation::ReleasesSuccessor,
     Mutation::ForgetsKeys,
     Mutation::ConfusesKeys,
+    Mutation::AnswersCommitAtOnce,
+    Mutation::CommitsAbort,
 ];
 
 /// A queue's declaration with another value of an argument that it has.
@@ -357,6 +363,7 @@ impl Mutation {
             | Self::DropsFilters
             | Self::HidesResends
             | Self::KeepsRetainFlag => crate::devices::FIRST_SEED,
+            Self::AnswersCommitAtOnce | Self::CommitsAbort => crate::client::stomp::FIRST_SEED,
             _ => 1,
         }
     }

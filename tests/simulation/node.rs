@@ -46,6 +46,7 @@ use warren_session::session::{
 };
 
 use super::boxes::{Boxes, Letter, Target};
+use super::client::Speaks;
 use super::disk::{Disk, Store};
 use super::logins::{Backends, WALL_MS};
 use super::mutation::Mutation;
@@ -183,6 +184,7 @@ pub(crate) struct NodeProcess {
     mutation: Option<Mutation>,
     /// If clients come from outside the user table: when the faults of their backends end.
     logins_faulty_ms: Option<u64>,
+    has_stomp: bool,
     pub(crate) sessions: BTreeMap<u64, Session>,
     /// Queues whose next Raft tick is scheduled.
     pub(crate) ticking: std::collections::BTreeSet<GroupId>,
@@ -339,6 +341,7 @@ impl NodeProcess {
             exchanges: BTreeMap::new(),
             mutation,
             logins_faulty_ms: options.logins.then_some(options.faulty_ms),
+            has_stomp: options.stomp,
             sessions: BTreeMap::new(),
             ticking: std::collections::BTreeSet::new(),
             alarms: BTreeMap::new(),
@@ -637,8 +640,12 @@ impl NodeProcess {
     }
 
     /// A client's socket was accepted.
-    pub(crate) fn accept(&mut self, key: u64, client: (usize, u64), is_amqp10: bool, now_us: u64) {
-        let offer = if is_amqp10 { warren_amqp10::OFFER } else { warren_amqp091::OFFER };
+    pub(crate) fn accept(&mut self, key: u64, client: (usize, u64), speaks: Speaks, now_us: u64) {
+        let offer = match speaks {
+            Speaks::Amqp091 => warren_amqp091::OFFER,
+            Speaks::Amqp10 => warren_amqp10::OFFER,
+            Speaks::Stomp => warren_stomp::OFFER,
+        };
         self.open_session(key, Some(client), offer.start, now_us);
     }
 
@@ -663,6 +670,11 @@ impl NodeProcess {
         let endpoints = Endpoints { peer: address(40_000), local: address(5672), connected_at_ms: 0 };
         let backends = self.logins_faulty_ms.map(|ms| Backends::new(Random::new(now_us, key), ms, self.mutation));
         let first = if backends.is_some() { BackendKind::Http } else { BackendKind::Internal };
+        let settings: Arc<dyn std::any::Any + Send + Sync> = match self.has_stomp {
+            true => Arc::new(warren_stomp::settings::Settings::default()),
+            // No run reaches this limit, but it is so low that a store often rewrites its messages.
+            false => Arc::new(warren_mqtt::settings::Settings { retained_bytes_max: 1 << 20, ..Default::default() }),
+        };
         let limits = Limits {
             logins: Arc::new(Logins { chain: vec![first.into()], ..Logins::default() }),
             wall_ms: || WALL_MS.get(),
@@ -673,11 +685,7 @@ impl NodeProcess {
             unread_bytes_max: if key.is_multiple_of(3) { 500 } else { usize::MAX },
             publish_timeout_ms: 10_000,
             members: self.members.clone(),
-            // No run reaches this limit, but it is so low that a store often rewrites its messages.
-            protocol: Some(Arc::new(warren_mqtt::settings::Settings {
-                retained_bytes_max: 1 << 20,
-                ..Default::default()
-            })),
+            protocol: Some(settings),
             ..Limits::default()
         };
         let neighbours = Neighbours { replies: self.directory.replies().clone(), ..Neighbours::default() };

@@ -106,6 +106,8 @@ pub(crate) struct Options {
     pub(crate) getters: u64,
     /// AMQP 1.0 clients work beside the others: a publisher, and a consumer for each queue and the stream.
     pub(crate) amqp10: bool,
+    /// The same for STOMP.
+    pub(crate) stomp: bool,
     /// Whether the clients come from outside the user table.
     pub(crate) logins: bool,
     /// Whether MQTT devices work beside the other clients.
@@ -293,7 +295,8 @@ impl Options {
             broadcasts: false,
             amqp10: false,
             logins: (crate::logins::FIRST_SEED..crate::devices::FIRST_SEED).contains(&seed),
-            devices: seed >= crate::devices::FIRST_SEED,
+            devices: (crate::devices::FIRST_SEED..crate::client::stomp::FIRST_SEED).contains(&seed),
+            stomp: seed >= crate::client::stomp::FIRST_SEED,
             batch_bytes_max: usize::MAX,
             joins: false,
             founds_alone: false,
@@ -394,6 +397,11 @@ impl Options {
             }
             Some(Mutation::SkipsCorrupt) => options.faults.rots = 200,
             _ => {}
+        }
+        if options.stomp {
+            // STOMP has no headers for these arguments, and cannot address a queue and the stream with one message.
+            options.queues.iter_mut().for_each(|queue| queue.letters = None);
+            (options.disconnected_timeouts, options.stream) = (false, false);
         }
         if options.devices {
             options.make_room_for_devices(&mut Random::new(seed, 1884));

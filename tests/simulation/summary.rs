@@ -19,6 +19,8 @@ pub(crate) struct Summary {
     /// Deliveries to AMQP 1.0 clients, and their drains that were answered.
     pub(crate) transfers: u64,
     pub(crate) drains: u64,
+    /// Messages of STOMP clients that have had their receipt.
+    pub(crate) receipts: u64,
     /// Deliveries in strict order that have followed another message of their message group.
     pub(crate) successors: u64,
     /// The number of process crashes.
@@ -80,6 +82,7 @@ impl Summary {
         self.letters += other.letters;
         self.transfers += other.transfers;
         self.drains += other.drains;
+        self.receipts += other.receipts;
         self.early += other.early;
         self.handovers += other.handovers;
         self.reads += other.reads;

@@ -321,6 +321,7 @@ impl World {
         self.summary.confirmed = self.checker.confirmed;
         self.summary.delivered = self.checker.delivered;
         (self.summary.transfers, self.summary.drains) = (self.checker.transfers, self.checker.drains);
+        self.summary.receipts = self.checker.receipts;
         self.summary.reads = self.checker.answered_reads;
         (self.summary.letters, self.summary.successors) = (self.checker.letters, self.checker.successors);
         Ok(self.summary)

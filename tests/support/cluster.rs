@@ -225,6 +225,16 @@ impl Cluster {
         format!("127.0.0.1:{}", usize::from(self.ports) + 3 * SLOTS + node)
     }
 
+    /// A node's address for STOMP clients, if enabled: MQTT's port on another address of the loopback interface.
+    pub fn stomp_address(&self, node: usize) -> String {
+        self.mqtt_address(node).replace("127.0.0.1", "127.0.0.2")
+    }
+
+    /// Enables STOMP from the node's next start on, with these further keys.
+    pub fn listen_for_stomp(&self, node: usize, keys: &str) {
+        self.configure(node, "stomp", &format!("listen = [{:?}]\n{keys}", self.stomp_address(node)));
+    }
+
     /// The default handshake parameters for a client of this node.
     pub fn login(&self, node: usize) -> Login {
         Login { address: Some(self.address(node)), ..Login::default() }

@@ -1,4 +1,4 @@
-//! The harness for tests against real processes: AMQP and MQTT clients, clusters, and a load that accounts for every message.
+//! The harness for tests against real processes: AMQP, MQTT and STOMP clients, clusters, and a load that accounts for every message.
 
 pub mod amqp;
 pub mod amqp10;
@@ -9,5 +9,6 @@ pub mod load;
 pub mod mqtt;
 pub mod program;
 pub mod script;
+pub mod stomp;
 pub mod tokens;
 pub mod warnings;

@@ -13,6 +13,7 @@ const LEGITIMATE: &[&str] = &[
     "connection closed",
     "connection lost",
     "an MQTT connection has failed",
+    "a STOMP connection has failed",
     "an accepted connection was lost",
     "handshake timed out",
     "a handshake was refused",

@@ -3,7 +3,7 @@
 use warren_cluster::NodeId;
 
 use super::{Event, World};
-use crate::client::{Client, Purpose};
+use crate::client::{Client, Purpose, Speaks};
 
 /// A client and its current connection.
 pub(crate) struct Seat {
@@ -42,6 +42,11 @@ impl World {
                 self.seat(purpose, true);
             }
         }
+        if self.options.stomp {
+            for purpose in (0..queues).map(Purpose::Consume).chain([Purpose::Publish; 2]) {
+                self.seat_speaking(purpose, Speaks::Stomp);
+            }
+        }
     }
 
     /// Adds a publisher on each node, and demands that every publisher gets one more confirm from every queue.
@@ -58,9 +63,13 @@ impl World {
     }
 
     pub(super) fn seat(&mut self, purpose: Purpose, is_amqp10: bool) {
+        self.seat_speaking(purpose, if is_amqp10 { Speaks::Amqp10 } else { Speaks::Amqp091 });
+    }
+
+    fn seat_speaking(&mut self, purpose: Purpose, speaks: Speaks) {
         let at = self.seats.len();
         self.seats.push(Seat {
-            client: Client::new(at as u64, purpose, is_amqp10, self.mutation),
+            client: Client::new(at as u64, purpose, speaks, self.mutation),
             connection: 0,
             server: None,
             only_node: None,

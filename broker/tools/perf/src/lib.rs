@@ -1,5 +1,5 @@
-//! A load generator for any AMQP 0-9-1 broker: `warren-perf`. Its publishers and consumers can also speak AMQP 1.0
-//! and MQTT.
+//! A load generator for any AMQP 0-9-1 broker: `warren-perf`. Its publishers and consumers can also speak AMQP 1.0,
+//! MQTT and STOMP.
 //!
 //! It must cost much less per message than the broker it measures, so a publish is encoded once and only its
 //! timestamp and sequence number are updated, and [`warren_client`] parses frames in place.

@@ -4,7 +4,7 @@
 //! HTTP request, the start of one frame and one pong. An idle connection has no buffer.
 //!
 //! The layer cuts the output into binary frames as it likes, unless the protocol [has messages](Settings::has_messages). Such
-//! a protocol begins each one with [`put_header`], and the layer only looks for their ends, where its own frames fit in.
+//! a protocol begins each one with [`framing`], and the layer only looks for their ends, where its own frames fit in.
 
 use std::cell::RefCell;
 use std::io::{self, IoSlice};
@@ -12,35 +12,21 @@ use std::sync::Arc;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use bytes::{BufMut as _, BytesMut};
+use bytes::BytesMut;
 use warren_machines::auth::PlainCredentials;
 use warren_session::session::describe::ConnectionInfo;
 use warren_session::session::{Payload, Session, Upgrade};
 
+use self::frame::{BINARY, CLOSE, NORMAL, PING, PONG, PROTOCOL_ERROR, Reader, TEXT, put_header, whole_frames_len};
 use super::layer::{EMPTY_READS_MAX, Layer, NewLayer, SLICES, Stack};
+
+mod frame;
 
 /// Size of one read from below, and the most that one outgoing frame has with its header. TLS encrypts as much at a time.
 const PART_LEN: usize = 64 << 10;
 /// Limits for the HTTP request. A browser's cookies are most of it.
 const REQUEST_LEN_MAX: usize = 16 << 10;
 const HEADERS_MAX: usize = 100;
-/// The longest payload of a control frame, and of any frame with the shortest header.
-const SHORT_LEN_MAX: usize = 125;
-
-/// The bits of a frame's first byte.
-const FINAL: u8 = 0x80;
-const CONTINUATION: u8 = 0;
-const TEXT: u8 = 1;
-const BINARY: u8 = 2;
-const CLOSE: u8 = 8;
-const PING: u8 = 9;
-const PONG: u8 = 10;
-
-/// The status codes of a close frame.
-const NORMAL: u16 = 1000;
-const PROTOCOL_ERROR: u16 = 1002;
-const UNSUPPORTED_DATA: u16 = 1003;
-
 thread_local! {
     /// Buffer for input. Shared by all connections of a thread, since it is only used during one read.
     static RECEIVED: RefCell<BytesMut> = RefCell::default();
@@ -64,40 +50,14 @@ pub fn layer(settings: Settings) -> NewLayer {
     Box::new(move || Ok(Box::new(WebSocket::new(&settings))))
 }
 
-/// Appends the header of a frame that is a whole message.
-fn put_header(out: &mut BytesMut, payload: Payload, len: usize) {
+/// The [`Framing`](warren_session::session::Framing) of a protocol with messages.
+fn framing(out: &mut BytesMut, payload: Payload, len: usize) {
     let kind = match payload {
         Payload::Text => TEXT,
         Payload::Binary => BINARY,
         Payload::Ping => PING,
     };
-    match len {
-        ..=SHORT_LEN_MAX => out.put_slice(&[FINAL | kind, len as u8]),
-        126..=0xffff => out.put_slice(&[FINAL | kind, 126, (len >> 8) as u8, len as u8]),
-        _ => {
-            out.put_slice(&[FINAL | kind, 127]);
-            out.put_u64(len as u64);
-        }
-    }
-}
-
-/// The length of the first frames of an output that begins with one. The last of them may end beyond the slices.
-fn whole_frames_len(output: &[IoSlice<'_>]) -> usize {
-    let (mut start, mut end) = (0, 0);
-    for slice in output {
-        // A header is appended at once, so it lies in one slice.
-        while end < PART_LEN
-            && let Some([_, short_len, rest @ ..]) = slice.get(end - start..)
-        {
-            let long_len = &rest[..long_len_size(*short_len)];
-            end += 2 + long_len.len() + payload_len(*short_len, long_len) as usize;
-        }
-        start += slice.len();
-        if end < start {
-            break;
-        }
-    }
-    end
+    put_header(out, kind, len);
 }
 
 #[derive(Default)]
@@ -105,18 +65,11 @@ struct WebSocket {
     /// `None` once the connection is upgraded.
     settings: Option<Arc<Settings>>,
     has_messages: bool,
-    /// What the session has not been told yet.
+    /// An incomplete request.
+    request: Vec<u8>,
+    /// Until the session has been told.
     upgrade: Option<Box<Upgrade>>,
-    has_pong: bool,
-    /// An incomplete request, frame header or control frame.
-    held: Vec<u8>,
-    /// How much of the current data frame's payload has yet to arrive, and the mask from its next byte on.
-    unread_len: u64,
-    mask: [u8; 4],
-    /// The last data frame was not the final one of its message.
-    is_fragmented: bool,
-    /// The payload of the latest ping that has no answer yet. Earlier ones need none.
-    ping: Option<Vec<u8>>,
+    reader: Reader,
     /// The response, a pong, or a frame's header. It is written before `unwritten_len` bytes of the output.
     unsent: BytesMut,
     unwritten_len: usize,
@@ -135,9 +88,6 @@ struct Accepted {
 
 /// An HTTP status, and the reason for the log.
 type Refused = (&'static str, &'static str);
-/// The status of a close frame, and the reason for the log.
-type Fault = (u16, &'static str);
-
 impl Layer for WebSocket {
     fn read(&mut self, mut below: Stack<'_>, input: &mut BytesMut) -> io::Result<usize> {
         let before = input.len();
@@ -164,14 +114,14 @@ impl Layer for WebSocket {
     fn write(&mut self, mut below: Stack<'_>, output: &[IoSlice<'_>]) -> io::Result<usize> {
         loop {
             if self.unwritten_len == 0 && self.unsent.is_empty() && self.settings.is_none() {
-                if let Some(payload) = self.ping.take() {
+                if let Some(payload) = self.reader.ping.take() {
                     self.send_control(PONG, &payload);
                 }
                 if self.has_messages {
-                    self.unwritten_len = whole_frames_len(output);
+                    self.unwritten_len = whole_frames_len(output, PART_LEN);
                 } else if !output.is_empty() {
                     self.unwritten_len = output.iter().map(|slice| slice.len()).sum::<usize>().min(PART_LEN - 4);
-                    put_header(&mut self.unsent, Payload::Binary, self.unwritten_len);
+                    put_header(&mut self.unsent, BINARY, self.unwritten_len);
                 }
             }
             let mut slices = [IoSlice::new(&self.unsent); SLICES + 1];
@@ -197,7 +147,7 @@ impl Layer for WebSocket {
             return;
         }
         if self.settings.is_none() {
-            self.ping = None;
+            self.reader.ping = None;
             self.send_control(CLOSE, &self.end.unwrap_or(NORMAL).to_be_bytes());
         }
         // A failed write is ignored: a client that no longer reads does not get the close frame.
@@ -208,7 +158,7 @@ impl Layer for WebSocket {
         if let Some(upgrade) = self.upgrade.take() {
             session.on_upgraded(*upgrade);
         }
-        if std::mem::take(&mut self.has_pong) {
+        if std::mem::take(&mut self.reader.has_pong) && self.has_messages {
             session.on_pong();
         }
         if let Some(reason) = self.fault.take() {
@@ -229,18 +179,19 @@ impl WebSocket {
 
     fn receive(&mut self, bytes: &[u8], input: &mut BytesMut) {
         let Some(settings) = &self.settings else {
-            if let Err((status, reason)) = self.decode(bytes, input) {
-                (self.end, self.fault) = (Some(status), Some(reason));
+            match self.reader.read(bytes, self.has_messages, input) {
+                Ok(()) => self.end = self.reader.is_closed.then_some(NORMAL),
+                Err((status, reason)) => (self.end, self.fault) = (Some(status), Some(reason)),
             }
             return;
         };
-        let earlier = self.held.len();
-        self.held.extend_from_slice(&bytes[..bytes.len().min(REQUEST_LEN_MAX - earlier)]);
-        match settings.answer(&self.held) {
+        let earlier = self.request.len();
+        self.request.extend_from_slice(&bytes[..bytes.len().min(REQUEST_LEN_MAX - earlier)]);
+        match settings.answer(&self.request) {
             Ok(None) => {}
             Ok(Some(Accepted { len, response, credentials })) => {
-                (self.settings, self.held, self.unsent) = (None, Vec::new(), response.as_str().into());
-                self.upgrade = self.has_messages.then(|| Box::new(Upgrade { framing: put_header, credentials }));
+                (self.settings, self.request, self.unsent) = (None, Vec::new(), response.as_str().into());
+                self.upgrade = self.has_messages.then(|| Box::new(Upgrade { framing, credentials }));
                 self.receive(&bytes[len - earlier..], input);
             }
             Err((status, reason)) => {
@@ -251,86 +202,10 @@ impl WebSocket {
         }
     }
 
-    /// Appends the payloads of data frames to `input`, and acts on control frames.
-    fn decode(&mut self, mut bytes: &[u8], input: &mut BytesMut) -> Result<(), Fault> {
-        while !bytes.is_empty() && self.end.is_none() {
-            if self.unread_len == 0 {
-                let (start, rest) = bytes.split_at(bytes.len().min(start_len(&self.held)? - self.held.len()));
-                self.held.extend_from_slice(start);
-                bytes = rest;
-                if self.held.len() == start_len(&self.held)? {
-                    self.begin_frame()?;
-                    self.held.clear();
-                }
-            } else {
-                let (payload, rest) = bytes.split_at(self.unread_len.min(bytes.len() as u64) as usize);
-                input.extend_from_slice(payload);
-                let start = input.len() - payload.len();
-                unmask(&mut input[start..], self.mask);
-                self.mask.rotate_left(payload.len() % 4);
-                self.unread_len -= payload.len() as u64;
-                bytes = rest;
-            }
-        }
-        self.held.shrink_to_fit();
-        Ok(())
-    }
-
-    /// Acts on `held`, which is a data frame's header or a whole control frame.
-    fn begin_frame(&mut self) -> Result<(), Fault> {
-        let (first, short_len) = (self.held[0], self.held[1] & 0x7f);
-        let (long_len, rest) = self.held[2..].split_at_mut(long_len_size(short_len));
-        let (mask, payload) = rest.split_first_chunk_mut().expect("the header is complete");
-        unmask(payload, *mask);
-        match (first & !FINAL, first & FINAL > 0) {
-            (TEXT, _) if !self.has_messages => return Err((UNSUPPORTED_DATA, "a frame has text")),
-            (kind @ (TEXT | BINARY | CONTINUATION), is_final) if (kind == CONTINUATION) == self.is_fragmented => {
-                (self.unread_len, self.mask, self.is_fragmented) = (payload_len(short_len, long_len), *mask, !is_final);
-            }
-            (PING, true) => self.ping = Some(payload.to_vec()),
-            (PONG, true) => self.has_pong = self.has_messages,
-            (CLOSE, true) => self.end = Some(NORMAL),
-            _ => return Err((PROTOCOL_ERROR, "a frame has an unexpected type or flag")),
-        }
-        Ok(())
-    }
-
     fn send_control(&mut self, kind: u8, payload: &[u8]) {
-        self.unsent.extend([FINAL | kind, payload.len() as u8].iter().chain(payload));
+        put_header(&mut self.unsent, kind, payload.len());
+        self.unsent.extend_from_slice(payload);
     }
-}
-
-/// How many bytes of a frame must be held before it is acted on, as far as those that are `held` tell.
-fn start_len(held: &[u8]) -> Result<usize, Fault> {
-    let [first, second, ..] = *held else { return Ok(2) };
-    match (second.checked_sub(0x80), first & CLOSE > 0) {
-        (None, _) => Err((PROTOCOL_ERROR, "a frame is not masked")),
-        (Some(len), false) => Ok(2 + long_len_size(len) + 4),
-        (Some(len), true) if usize::from(len) <= SHORT_LEN_MAX => Ok(2 + 4 + usize::from(len)),
-        (Some(_), true) => Err((PROTOCOL_ERROR, "a control frame is too long")),
-    }
-}
-
-/// The size of the length that follows a header's 7-bit length.
-fn long_len_size(short_len: u8) -> usize {
-    match short_len {
-        126 => 2,
-        127 => 8,
-        _ => 0,
-    }
-}
-
-fn payload_len(short_len: u8, long_len: &[u8]) -> u64 {
-    let long = long_len.iter().map(|byte| u64::from(*byte)).reduce(|len, byte| len << 8 | byte);
-    long.unwrap_or_else(|| short_len.into())
-}
-
-fn unmask(payload: &mut [u8], mask: [u8; 4]) {
-    let (words, rest) = payload.as_chunks_mut();
-    for word in words {
-        *word = (u32::from_ne_bytes(*word) ^ u32::from_ne_bytes(mask)).to_ne_bytes();
-    }
-    rest.iter_mut().zip(mask).for_each(|(byte, mask)| *byte ^= mask);
 }
 
 impl Settings {

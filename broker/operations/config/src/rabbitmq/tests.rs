@@ -348,17 +348,14 @@ fn login_backends_keep_their_order_and_their_pairs() {
 fn unsupported_settings_are_reported_and_grant_no_access() {
     check(
         &[
-            (
-                "rabbitmq.conf",
-                "auth_backends.1 = amqp\nstomp.default_vhost = /\nloopback_users = none\nframe_max = 1GB",
-            ),
-            ("enabled_plugins", "[rabbitmq_management, rabbitmq_stomp]. % rabbitmq_stream"),
+            ("rabbitmq.conf", "auth_backends.1 = amqp\ntracing.directory = /\nloopback_users = none\nframe_max = 1GB"),
+            ("enabled_plugins", "[rabbitmq_management, rabbitmq_aws]. % rabbitmq_stream"),
             ("mnesia/rabbit@old/msg_stores/x", ""),
         ],
         r#"# mnesia/rabbit@old has data of RabbitMQ
            # rabbitmq.conf:4: frame_max is 16777216
-           # enabled_plugins: Warren has no plugin rabbitmq_stomp
-           # rabbitmq.conf:2: stomp.default_vhost has no effect. Warren does not have this protocol
+           # enabled_plugins: Warren has no plugin rabbitmq_aws
+           # rabbitmq.conf:2: tracing.directory has no effect. Warren does not have this protocol
            # rabbitmq.conf:1: auth_backends.1 is not supported. Warren cannot obey it
            loopback_users = ["guest"]"#,
     );
@@ -496,7 +493,7 @@ fn harmless_terms_do_not_stop_the_node() {
         {rabbit, [{consumer_timeout, 60_000}, {default_permissions, [<<"c">>, <<"w">>, <<"r">>]},
             {auth_backends, [{rabbit_auth_backend_internal, rabbit_auth_backend_internal}]}]},
         {rabbitmq_management, [{management_db_cache_multiplier, 5}, {hide_http_allow_header, false}]}]."#;
-    let conf = "default_permissions.read = overridden\nstomp.default_pass = encrypted:x";
+    let conf = "default_permissions.read = overridden\ntracing.password = encrypted:x";
     Machine::with(&[("advanced.config", terms), ("rabbitmq.conf", conf)]).load(&[]).expect("valid");
 }
 

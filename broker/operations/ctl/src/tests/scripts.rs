@@ -18,7 +18,7 @@ fn commands_without_a_call() {
         (&["list_deprecated_features", "--used"], ""),
         (&["autocomplete", "list_queues"], "list_queues\n"),
         (&["list_stream_connections"], ""),
-        (&["list_stomp_connections", "--formatter", "json"], "[\n]\n"),
+        (&["list_stream_connections", "--formatter", "json"], "[\n]\n"),
     ];
     for (line, expected) in cases {
         let exit = parse(line, &[]).expect_err("no call is made");
@@ -220,11 +220,11 @@ fn plugins_are_built_in_or_explicitly_enabled() {
         ("enable rabbitmq_management", None, 0, "unchanged", None),
         ("enable --offline rabbitmq_management", None, 0, "unchanged", None),
         (
-            "enable rabbitmq_stomp",
+            "enable rabbitmq_tracing",
             management,
             0,
-            "WARNING - plugins currently enabled but missing: rabbitmq_stomp\n",
-            Some("[rabbitmq_management,rabbitmq_stomp].\n"),
+            "WARNING - plugins currently enabled but missing: rabbitmq_tracing\n",
+            Some("[rabbitmq_management,rabbitmq_tracing].\n"),
         ),
         ("enable rabbitmq_mqtt", management, 0, "ports of MQTT open", Some("[rabbitmq_management,rabbitmq_mqtt].\n")),
         ("is_enabled rabbitmq_mqtt", Some("[rabbitmq_web_mqtt]."), 0, "is enabled", None),
@@ -237,7 +237,7 @@ fn plugins_are_built_in_or_explicitly_enabled() {
             Some("[].\n"),
         ),
         ("disable nosuch", management, 0, "unchanged", None),
-        ("set rabbitmq_stomp", management, 0, "rabbitmq_stomp", Some("[rabbitmq_stomp].\n")),
+        ("set rabbitmq_tracing", management, 0, "rabbitmq_tracing", Some("[rabbitmq_tracing].\n")),
         ("list -q -E -m", management, 0, "rabbitmq_management\n", None),
         ("list -q -E -m mqtt", mqtt, 0, "rabbitmq_mqtt\n", None),
         ("list delayed", None, 0, "[E*] rabbitmq_delayed_message_exchange 4.3.6\n", None),

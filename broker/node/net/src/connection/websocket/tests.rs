@@ -3,6 +3,7 @@ use std::rc::Rc;
 use tokio::net::{TcpListener, TcpStream};
 use warren_model::output::{Output, Sink as _};
 
+use super::frame::{CONTINUATION, FINAL, UNSUPPORTED_DATA};
 use super::*;
 use crate::connection::layer::Layered;
 
@@ -79,11 +80,11 @@ fn payloads_are_one_stream_however_the_input_is_cut() {
         let (mut layer, mut input) = (new(), BytesMut::new());
         for part in frames.concat().chunks(step) {
             layer.receive(part, &mut input);
-            assert!(layer.settings.is_some() || layer.held.capacity() < 14);
+            assert!(layer.settings.is_some() || layer.reader.held.capacity() < 14);
         }
         assert!(input == all, "{step}");
-        assert_eq!((layer.ping.as_deref(), layer.end, layer.fault), (Some(&b"last"[..]), Some(NORMAL), None));
-        assert_eq!(layer.held.capacity(), 0);
+        assert_eq!((layer.reader.ping.as_deref(), layer.end, layer.fault), (Some(&b"last"[..]), Some(NORMAL), None));
+        assert_eq!(layer.reader.held.capacity(), 0);
     }
 }
 
@@ -155,4 +156,40 @@ async fn pongs_wait_for_the_end_of_a_frame_and_do_not_pile_up() {
     }
     assert!(payload == bytes(LEN), "bytes were changed on the way");
     assert!((1..=rounds).contains(&pongs), "{pongs} pongs in {rounds} rounds");
+}
+
+#[test]
+fn a_protocol_with_messages_takes_text_and_its_best_subprotocol_or_none() {
+    for (offered, expected) in [("chat, mqtt", "Protocol: mqtt\r\n\r\n"), ("", "xOo=\r\n\r\n"), ("other", " 400 ")] {
+        let mut layer = with_messages();
+        layer.receive(REQUEST.replace("chat, mqtt", offered).as_bytes(), &mut BytesMut::new());
+        assert!(String::from_utf8_lossy(&layer.unsent).contains(expected), "{offered}");
+    }
+    let (mut layer, mut input) = (with_messages(), BytesMut::new());
+    let request = REQUEST.replace("Host: a", "Authorization: Basic YTpiOmM=");
+    let frames =
+        [frame(TEXT, b"a"), frame(FINAL | PONG, b""), frame(FINAL | CONTINUATION, b"b"), frame(FINAL | BINARY, b"c")];
+    layer.receive(&[request.as_bytes(), &frames.concat()].concat(), &mut input);
+    assert_eq!((&input[..], layer.reader.has_pong, layer.end), (&b"abc"[..], true, None));
+    let expected = PlainCredentials { user: "a".into(), password: "b:c".into() };
+    assert_eq!(layer.upgrade.and_then(|upgrade| upgrade.credentials), Some(expected));
+}
+
+#[test]
+fn a_write_of_messages_ends_where_a_message_ends() {
+    let (mut output, mut ends) = (Output::new(), Vec::new());
+    for len in [0, 125, 126, 5_000, 65_535, 65_536, 1, 300_000].into_iter().chain([4_096; 200]).chain([7; 20_000]) {
+        framing(output.buffer(), Payload::Text, len);
+        output.share(bytes(len).into());
+        ends.push(output.len());
+    }
+    let mut written = 0;
+    while !output.is_empty() {
+        let mut slices = [IoSlice::new(&[]); 3];
+        let count = output.chunks(&mut slices);
+        let len = whole_frames_len(&slices[..count], PART_LEN);
+        written += len;
+        assert!(len > 0 && ends.binary_search(&written).is_ok(), "{len} bytes up to {written}");
+        output.advance(len);
+    }
 }

@@ -1,0 +1,55 @@
+//! Feeds arbitrary client bytes to STOMP's codec. Nothing may panic, it must not matter how the bytes are cut, and a frame must
+//! be the same after it is written and read again.
+
+#![no_main]
+
+use bytes::{Bytes, BytesMut};
+use libfuzzer_sys::fuzz_target;
+
+use self::protocol::codec::{Decoder, Error, Frame, Head};
+
+// The rest of its crate would bring a whole node into the fuzzer's build.
+#[path = "../../../protocols/stomp/src"]
+#[allow(dead_code)]
+mod protocol {
+    pub mod codec;
+}
+
+const SIZE_MAX: usize = 2_000;
+
+fuzz_target!(|data: &[u8]| {
+    let (frames, error) = decode(data, usize::MAX);
+    let (cut, cut_error) = decode(data, 1 + data.len() % 7);
+    assert!(frames.iter().map(contents).eq(cut.iter().map(contents)) && error == cut_error);
+    for mut frame in frames {
+        let (mut head, mut encoded) = (Head::new("MESSAGE"), BytesMut::new());
+        contents(&frame).0.into_iter().for_each(|(name, value)| head.add(name, value));
+        head.put(frame.body.clone(), &mut encoded, |_, _| {});
+        match Decoder::default().decode(&mut encoded, usize::MAX) {
+            // Its content-length may be one header too many.
+            Err(Error::TooManyHeaders) => {}
+            again => assert_eq!(contents(&again.expect("it is valid").expect("it is complete")), contents(&frame)),
+        }
+        frame.trim_values();
+        assert!(frame.headers().all(|(_, value)| !value.starts_with(' ')));
+    }
+});
+
+fn contents(frame: &Frame) -> (Vec<(&str, &str)>, &Bytes) {
+    (frame.headers().filter(|(name, _)| *name != "content-length").collect(), &frame.body)
+}
+
+fn decode(data: &[u8], step: usize) -> (Vec<Frame>, Option<Error>) {
+    let (mut decoder, mut input, mut frames) = (Decoder::default(), BytesMut::new(), Vec::new());
+    for part in data.chunks(step) {
+        input.extend_from_slice(part);
+        while let Some(frame) = decoder.decode(&mut input, SIZE_MAX).transpose() {
+            match frame {
+                Ok(frame) => frames.push(frame),
+                Err(error) => return (frames, Some(error)),
+            }
+        }
+        assert!(input.len() < SIZE_MAX);
+    }
+    (frames, None)
+}

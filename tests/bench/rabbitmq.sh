@@ -40,7 +40,7 @@ configure() {
     [ -z "${MQTT_BASE:-}" ] ||
       printf '%s\n' "mqtt.listeners.tcp.1 = 127.0.0.1:$((MQTT_BASE + $1 - 1))" "mqtt.prefetch = $MQTT_PREFETCH"
     [ -z "${STOMP_BASE:-}" ] || printf '%s\n' "stomp.listeners.tcp.1 = 127.0.0.1:$((STOMP_BASE + $1 - 1))" \
-      'web_stomp.tcp.ip = 127.0.0.1' "web_stomp.tcp.port = $((STOMP_BASE + 10 + $1 - 1))"
+      'web_stomp.tcp.ip = 127.0.0.1' "web_stomp.tcp.port = $((STOMP_BASE + 20 + $1 - 1))"
   } >"$DIR/$1/rabbitmq.conf"
 }
 

@@ -98,6 +98,8 @@ WORKLOADS = [
     ("w", "w", "AMQP 1.0: 1 queue, 1 KiB, 1,000 unconfirmed",
      [CONSUMED, PUBLISHED, latency("deliver", "p50"), latency("confirm", "p50"), BROKER_CPU]),
     ("x", "x", "AMQP 1.0: a backlog of 256 B, 1 worker with credit 1", [CONSUMED]),
+    ("S", "stomp16", "STOMP: 1 queue, 16 B, 1,000 without their receipt", [CONSUMED, PUBLISHED, BROKER_CPU]),
+    ("S", "stomp1k", "STOMP: 1 queue, 1 KiB, 1,000 without their receipt", [CONSUMED, PUBLISHED, BROKER_CPU]),
     ("y", "y", "calls of 256 B, one at a time, through two durable queues",
      [("calls", *CONSUMED[1:]), latency("deliver", "p50", "round trip"), latency("deliver", "p99", "round trip")]),
     ("L", "light", "120 messages/s over 6 queues", [BROKER_CPU, latency("confirm", "p50"), latency("deliver", "p99")]),

@@ -169,6 +169,8 @@ measure() {
   ! wants u || timed u --size 1024 --confirm 100 --queues 100 --publishers 100 --consumers 100 "${durable[@]}"
   ! wants y || calls "${durable[@]}"
   ! wants L || light "${durable[@]}"
+  ! wants S || stomp=1 timed stomp16 --size 16 --confirm 1000 "${durable[@]}"
+  ! wants S || stomp=1 timed stomp1k --size 1024 --confirm 1000 "${durable[@]}"
   durable+=(--protocol amqp10)
   ! wants v || timed v --size 16 --confirm 1000 "${durable[@]}"
   ! wants w || timed w --size 1024 --confirm 1000 "${durable[@]}"

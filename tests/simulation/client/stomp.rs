@@ -25,6 +25,8 @@ pub(super) struct State {
     /// The number of the present cumulative subscription, and the receipts for its renewals so far.
     renewals: u64,
     renewed: u64,
+    /// [`Client::last`] of each subscription: two consumers have no common order.
+    last: BTreeMap<u64, BTreeMap<(usize, u64, u64), u64>>,
 }
 
 impl Client {
@@ -93,7 +95,9 @@ impl Client {
         let tag = ack.rsplit('@').next().and_then(|tag| tag.parse().ok()).expect("an id ends with its delivery tag");
         let subscription = if frame.header("subscription") == Some("client") { self.stomp.renewed } else { 0 };
         self.stomp.acks.insert(tag, (ack.to_owned(), subscription));
+        self.last = self.stomp.last.remove(&subscription).unwrap_or_default();
         self.delivered(tag, frame.header("redelivered") == Some("true"), || None, &frame.body, checker);
+        self.stomp.last.insert(subscription, std::mem::take(&mut self.last));
     }
 
     /// Sends messages that have the tags from `first` on: each with a receipt, or all in a transaction with one.

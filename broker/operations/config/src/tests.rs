@@ -156,6 +156,32 @@ const OTHERS: &[(&str, &str)] = &[
     ("mqtt.websocket_path", "/mqtt"),
     ("mqtt.websocket_allow_origins", "https://far"),
     ("mqtt.websocket_proxy_protocol", "true"),
+    ("mqtt.websocket_connections_max", "1"),
+    ("stomp.listen", "[::]:61613"),
+    ("stomp.tls_listen", "[::]:61614"),
+    ("stomp.proxy_protocol", "true"),
+    ("stomp.connections_max", "1"),
+    ("stomp.allow_anonymous", "false"),
+    ("stomp.default_user", "u"),
+    ("stomp.default_pass", "p"),
+    ("stomp.login_timeout_ms", "100"),
+    ("stomp.vhost", "v"),
+    ("stomp.topic_exchange", "x"),
+    ("stomp.keep_slashes", "true"),
+    ("stomp.nack_requeue", "false"),
+    ("stomp.cert_login", "true"),
+    ("stomp.implicit_connect", "true"),
+    ("stomp.hide_server_info", "true"),
+    ("stomp.connect_size_max", "1KiB"),
+    ("stomp.frame_size_max", "1KiB"),
+    ("stomp.websocket_binary", "true"),
+    ("stomp.websocket_http_login", "true"),
+    ("stomp.websocket_listen", "[::]:15674"),
+    ("stomp.websocket_tls_listen", "[::]:15673"),
+    ("stomp.websocket_path", "/stomp"),
+    ("stomp.websocket_allow_origins", "https://far"),
+    ("stomp.websocket_proxy_protocol", "true"),
+    ("stomp.websocket_connections_max", "1"),
     ("auth.backends", "http+internal"),
     ("auth.management_backends", "http,oauth2"),
     ("auth.cache_ttl_ms", "1"),
@@ -288,6 +314,10 @@ const OTHERS: &[(&str, &str)] = &[
     ("rabbitmq.ignored_keys", "auth_ldap"),
     ("rabbitmq.leave_data_behind", "true"),
 ];
+
+pub(crate) fn protocols() -> Vec<Box<dyn protocols::Section>> {
+    vec![Box::<mqtt::options::Mqtt>::default(), Box::<stomp::options::Stomp>::default()]
+}
 
 /// Every option's key with such a value. The TLS options have the same values in all sections.
 fn others() -> impl Iterator<Item = (String, &'static str)> {

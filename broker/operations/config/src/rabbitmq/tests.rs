@@ -362,12 +362,12 @@ fn unsupported_settings_are_reported_and_grant_no_access() {
 }
 
 #[test]
-fn mqtt_listens_if_its_plugins_are_enabled() {
+fn mqtt_and_stomp_listen_if_their_plugins_are_enabled() {
     let ports = |plugins: &str, conf: &str| {
         let config = Machine::with(&[("enabled_plugins", plugins), ("rabbitmq.conf", conf)]).load(&[]);
         let listeners = config.map_err(|error| error.to_string())?.listeners();
-        let of_mqtt = listeners.iter().filter(|listener| listener.name().contains("mqtt"));
-        Ok::<Vec<u16>, String>(of_mqtt.flat_map(|listener| &listener.addresses).map(|address| address.port()).collect())
+        let own = listeners.iter().filter(|listener| matches!(listener.serves, crate::listeners::Serves::Protocol(_)));
+        Ok::<Vec<u16>, String>(own.flat_map(|listener| &listener.addresses).map(|address| address.port()).collect())
     };
     let secured = "mqtt.listeners.tcp = none\nmqtt.listeners.ssl.1 = 8883\nssl_options.certfile = a\n\
                    web_mqtt.tcp.listener = none\nweb_mqtt.ssl.certfile = b";
@@ -378,6 +378,10 @@ fn mqtt_listens_if_its_plugins_are_enabled() {
         ("[rabbitmq_web_mqtt].", "mqtt.listeners.tcp.1 = 1\nweb_mqtt.tcp.port = 2", vec![1, 2]),
         ("[rabbitmq_web_mqtt].", secured, vec![8883, 15676]),
         ("[rabbitmq_mqtt].", "[{rabbitmq_mqtt, [{tcp_listeners, []}]}].", vec![]),
+        ("[rabbitmq_stomp].", "", vec![61613]),
+        ("[rabbitmq_web_stomp].", "web_stomp.ssl.certfile = b", vec![61613, 15674, 15673]),
+        ("[rabbitmq_web_stomp].", "stomp.listeners.tcp.1 = 1\nweb_stomp.port = 2", vec![1, 2]),
+        ("[rabbitmq_stomp].", "[{rabbitmq_stomp, [{tcp_listeners, []}]}].", vec![]),
     ] {
         assert_eq!(ports(plugins, conf), Ok(expected), "{plugins} {conf}");
     }

@@ -84,7 +84,7 @@ pub struct WebSocket {
     allow_origins: Vec<String>,
     proxy_protocol: bool,
     connections_max: usize,
-    /// See [`Tls::for_https`](crate::Tls::for_https).
+    /// See [`Tls::for_https`](super::Tls::for_https).
     pub tls: TlsSettings,
 }
 
@@ -151,9 +151,7 @@ impl Sections {
 impl Default for Sections {
     fn default() -> Self {
         #[cfg(test)]
-        DEFAULTS.get_or_init(|| {
-            vec![Box::<crate::mqtt::options::Mqtt>::default(), Box::<crate::stomp::options::Stomp>::default()]
-        });
+        DEFAULTS.get_or_init(crate::tests::protocols);
         Self(DEFAULTS.get_or_init(Vec::new).iter().map(|section| section.boxed()).collect())
     }
 }

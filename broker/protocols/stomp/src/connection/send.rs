@@ -8,7 +8,7 @@ use warren_model::message::format::Head;
 use warren_model::types::{Properties, ShortStr, peek_properties};
 use warren_session::session::publish::Message;
 use warren_session::session::replies::{no_reply_consumer, wants_reply};
-use warren_session::session::{Confirm, NackCause, Reason, Refusal, decided};
+use warren_session::session::{Confirm, NackCause, Reason, Refusal, Request, decided};
 
 use super::subscribe::Subscribe;
 use super::{Awaits, Connection, Step};
@@ -18,8 +18,8 @@ use crate::fault::Fault;
 use crate::message;
 use crate::queue::Shape;
 
-/// How often one SEND declares its queue, if that is deleted each time before the message is routed.
-const DECLARATIONS_MAX: u8 = 3;
+/// The most changes of the metadata that one SEND waits for, if its queue is ending or is deleted again and again.
+const REQUESTS_MAX: u8 = 50;
 /// The estimated memory of an [`Unconfirmed`], beside its receipt.
 const UNCONFIRMED_BYTES: usize = 64;
 
@@ -28,7 +28,8 @@ pub(super) struct Outgoing {
     destination: Destination,
     /// For `/queue/`.
     shape: Option<Shape>,
-    declarations: u8,
+    requests: u8,
+    has_declared: bool,
     properties: Properties,
     body: Bytes,
     is_in_transaction: bool,
@@ -43,7 +44,7 @@ pub(super) struct Sends {
     last: u64,
     unconfirmed: BTreeMap<u64, Unconfirmed>,
     bytes: usize,
-    /// How many messages a full queue has refused without the client being told.
+    /// How many messages a full or deleted queue has refused without the client being told.
     dropped: u64,
     /// The group id of the queue that a SEND has declared last, and how. The next one need not repeat that.
     declared: Option<(u64, Shape)>,
@@ -64,7 +65,8 @@ impl Outgoing {
         Ok(Box::new(Self {
             shape: (destination.kind == Kind::Queue).then(|| Shape::of(frame, Kind::Queue)).transpose()?,
             destination,
-            declarations: 0,
+            requests: 0,
+has_declared: false,
             properties: message::properties(frame)?,
             // A slice would keep the whole read buffer in memory until the commit.
             body: if is_in_transaction { Bytes::copy_from_slice(&frame.body) } else { frame.body.clone() },
@@ -98,7 +100,7 @@ impl Sends {
     pub(super) fn check_none_dropped(&self) -> Result<(), Fault> {
         match self.dropped {
             0 => Ok(()),
-            count => Err(refused(format!("full queues have refused {count} messages that had no receipt"))),
+            count => Err(refused(format!("full or deleted queues have refused {count} messages that had no receipt"))),
         }
     }
 }
@@ -113,7 +115,8 @@ impl Connection {
             return Ok(Some(awaits));
         }
         if self.must_declare(outgoing) {
-            return self.declare_target(outgoing);
+            outgoing.has_declared = true;
+            return self.await_queue(outgoing);
         }
         let properties = outgoing.properties.to_bytes();
         let summary = peek_properties(&properties).expect("encoded properties are well-formed");
@@ -134,7 +137,9 @@ impl Connection {
         };
         self.sends.last += 1;
         if !is_routed && outgoing.shape.is_some() {
-            return self.declare_target(outgoing);
+            // The queue has ended with its last consumer. It can be declared anew once the metadata have that.
+            outgoing.has_declared = false;
+            return self.await_queue(outgoing);
         }
         let (is_awaited, is_for_queue) = (receipt.is_some() || outgoing.is_in_transaction, exchange.is_empty());
         let unconfirmed = Unconfirmed { receipt: receipt.take(), is_awaited, is_for_queue };
@@ -161,22 +166,22 @@ impl Connection {
         let Some(shape) = &outgoing.shape else { return false };
         let catalog = self.session.catalog();
         let Some(queue) = catalog.queue(self.session.vhost(), &outgoing.destination.key) else { return true };
-        if outgoing.declarations > 0 {
+        if outgoing.has_declared {
             self.sends.declared = Some((queue.group, shape.clone()));
         }
         shape.is_asked
             && !self.sends.declared.as_ref().is_some_and(|(group, last)| (*group, last) == (queue.group, shape))
     }
 
-    fn declare_target(&mut self, outgoing: &mut Outgoing) -> Step {
+    /// Waits for the queue's declaration, or else for the changes that are on their way.
+    fn await_queue(&mut self, outgoing: &mut Outgoing) -> Step {
         let name = &outgoing.destination.key;
-        let Some(shape) = outgoing.shape.as_ref().filter(|_| outgoing.declarations < DECLARATIONS_MAX) else {
-            return Err(
-                Refusal::new(Reason::NotFound, format!("queue '{name}' is deleted as soon as it is declared")).into()
-            );
-        };
-        self.session.request(self.channel, shape.declare(name, outgoing.declarations > 0));
-        outgoing.declarations += 1;
+        if outgoing.requests == REQUESTS_MAX {
+            return Err(Refusal::new(Reason::NotFound, format!("queue '{name}' is being deleted")).into());
+        }
+        let shape = outgoing.shape.as_ref().filter(|_| outgoing.has_declared);
+        self.session.request(self.channel, shape.map_or(Request::Barrier, |shape| shape.declare(name, false)));
+        outgoing.requests += 1;
         Ok(Some(Awaits::Answer))
     }
 
@@ -206,19 +211,21 @@ impl Connection {
             Some(queue) => queue.resource().to_string(),
             None => "the cluster".to_owned(),
         };
-        match cause {
+        let text = match cause {
             Some(NackCause::Unavailable(group)) => return Err(refused(format!("{} is unavailable", queue(group)))),
-            Some(NackCause::Full(group)) if message.is_awaited => {
-                return Err(refused(format!("{} is full", queue(group))));
-            }
-            // The queue's policy asks for that, and must not cost all who share the connection their messages.
-            Some(NackCause::Full(_)) => self.sends.dropped += 1,
-            Some(NackCause::Deleted) if message.is_awaited && message.is_for_queue => {
-                return Err(refused("its queue was deleted".to_owned()));
-            }
+            Some(NackCause::Full(group)) => format!("{} is full", queue(group)),
+            Some(NackCause::Deleted) if message.is_for_queue => "its queue was deleted".to_owned(),
             // A topic's last subscriber may leave at any time.
-            Some(NackCause::Deleted) | None => message.receipt.iter().for_each(|receipt| self.send_receipt(receipt)),
+            Some(NackCause::Deleted) | None => {
+                message.receipt.iter().for_each(|receipt| self.send_receipt(receipt));
+                return Ok(());
+            }
+        };
+        if message.is_awaited {
+            return Err(refused(text));
         }
+        // Somebody has asked for that limit or that deletion, which must not disconnect all who share the connection.
+        self.sends.dropped += 1;
         Ok(())
     }
 }

@@ -229,7 +229,7 @@ cluster_up() {
   export WARREN_CLUSTER_DIR=$WORK/$1.cluster WARREN_CLUSTER_BASE=$((port + 1)) WARREN_AMQP_BASE=$((port + 11))
   export WARREN_TLS_BASE=$((port + 21)) WARREN_HTTP_BASE=$((port + 31)) WARREN_HTTPS_BASE=$((port + 41))
   export WARREN_METRICS_BASE=$((port + 51)) WARREN_MQTT_BASE=$((port + 61)) WARREN_MQTTS_BASE=$((port + 71))
-  export WARREN_WS_BASE=$((port + 81)) WARREN_WSS_BASE=$((port + 91))
+  export WARREN_WS_BASE=$((port + 81)) WARREN_WSS_BASE=$((port + 91)) WARREN_STOMP_BASE=$((port + 5))
   WARREN_TEST_AMQP=$(addresses 127.0.0.1 $WARREN_AMQP_BASE)
   WARREN_TEST_AMQPS=$(addresses localhost $WARREN_TLS_BASE)
   WARREN_TEST_HTTP=$(addresses 127.0.0.1 $WARREN_HTTP_BASE)
@@ -239,6 +239,11 @@ cluster_up() {
   WARREN_TEST_MQTTS=$(addresses localhost $WARREN_MQTTS_BASE)
   WARREN_TEST_WS=$(addresses 127.0.0.1 $WARREN_WS_BASE)
   WARREN_TEST_WSS=$(addresses localhost $WARREN_WSS_BASE)
+  WARREN_TEST_STOMP=$(addresses 127.0.0.1 $WARREN_STOMP_BASE)
+  WARREN_TEST_STOMPS=$(addresses localhost $((WARREN_STOMP_BASE + 10)))
+  WARREN_TEST_STOMP_WS=$(addresses 127.0.0.1 $((WARREN_STOMP_BASE + 20)))
+  WARREN_TEST_STOMP_WSS=$(addresses localhost $((WARREN_STOMP_BASE + 30)))
+  export WARREN_TEST_STOMP WARREN_TEST_STOMPS WARREN_TEST_STOMP_WS WARREN_TEST_STOMP_WSS
   export WARREN_TEST_MQTT WARREN_TEST_MQTTS WARREN_TEST_WS WARREN_TEST_WSS
   export WARREN_TEST_AMQP WARREN_TEST_AMQPS WARREN_TEST_HTTP WARREN_TEST_HTTPS WARREN_TEST_METRICS
   export WARREN_TEST_NODES=$TOP/deploy/cluster.sh WARREN_TEST_CERTIFICATES=$WARREN_CLUSTER_DIR/tls
@@ -264,7 +269,7 @@ interop() {
 
 clients() {
   cluster_up clients
-  live python3 tests/interop/run.py --only '^(pika|amqp10 python|mqtt paho|tutorial .*|example .*)$'
+  live python3 tests/interop/run.py --only '^(pika|amqp10 python|mqtt paho|stomp stomp.py|tutorial .*|example .*)$'
 }
 
 mqtt() {

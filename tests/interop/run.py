@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Stock AMQP and MQTT clients against running brokers.
+"""Stock AMQP, MQTT and STOMP clients against running brokers.
 
     run.py --amqp HOST:PORT[,HOST:PORT...] [--ctl COMMAND] [--only PATTERN] [--jobs N] [--dashboards DIRECTORY]
 
@@ -135,6 +135,10 @@ def amqp10_python():
 
 def mqtt_python():
     return python(HERE / "python" / "requirements-mqtt.txt")
+
+
+def stomp_python():
+    return python(HERE / "python" / "requirements-stomp.txt")
 
 
 def node(name="node"):
@@ -348,6 +352,14 @@ def cases(ctl):
     ):
         yield Case("mqtt " + name, command, environment=devices)
 
+    def stomp():
+        if not os.environ.get("WARREN_TEST_STOMP"):
+            raise CannotBuild("needs WARREN_TEST_STOMP, _STOMPS, _STOMP_WS and _STOMP_WSS, the brokers' addresses for STOMP")
+        return {}
+
+    yield Case("stomp stomp.py", script("stomp/stomp_client.py", stomp_python), environment=stomp)
+    yield Case("stomp stompjs in chromium", lambda: ["node", node("stomp/node") / "browser.js"], environment=stomp)
+
     def nodes():
         if not os.environ.get("WARREN_TEST_NODES") or not os.environ.get("WARREN_TEST_AMQP"):
             raise CannotBuild("needs WARREN_TEST_NODES, a command that takes `kill N` and `start N`, and WARREN_TEST_AMQP")
@@ -364,6 +376,11 @@ def cases(ctl):
         ("aio-pika", lambda: [new_python(), HERE / "python" / "robust_client.py"]),
     ):
         yield Case("scenario recovery of %s" % name, recovery(command), environment=nodes)
+
+    def relay():
+        return dict(nodes(), **stomp(), CLASSPATH="{0}/classes:{0}/dependency/*".format(java("stomp/java") / "target"))
+
+    yield Case("scenario recovery of spring's stomp relay", recovery(lambda: ["java", "Chat"]), environment=relay)
     yield Case(
         "scenario ansible", lambda: [ansible()[0], HERE / "ansible" / "twice.py"], limit=600,
         environment=lambda: dict(with_ctl(), **ansible()[1]),
@@ -377,6 +394,9 @@ def cases(ctl):
 
     for name in ("work_queue", "publish_subscribe", "delayed", "ordered_events"):
         yield Case("example " + name, script("../../deploy/examples/%s.py" % name), environment=local_cluster)
+    yield Case(
+        "example stomp_work_queue", script("../../deploy/examples/stomp_work_queue.py", stomp_python), environment=local_cluster,
+    )
     yield Case("scenario forgotten_ack", script("scenarios/forgotten_ack.py"), environment=with_ctl)
 
     def metrics():

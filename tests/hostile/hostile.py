@@ -29,6 +29,7 @@ import attacks10  # noqa: F401 (it adds its cases)
 import devices  # noqa: F401 (it adds its cases)
 import nodes
 import slow_reads  # noqa: F401 (it adds its cases)
+import stomp  # noqa: F401 (it adds its cases)
 import strangers  # noqa: F401 (it adds its cases)
 from amqp import Closed, Connection, method, publish
 from attacks import CASES

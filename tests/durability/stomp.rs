@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::io::Write as _;
+use std::net::Shutdown;
 
 use warren_tests::amqp::PATIENCE;
 use warren_tests::cluster::{Cluster, await_some};
@@ -98,7 +99,7 @@ fn clients_get_what_the_dialogues_say() {
 #[test]
 fn the_options_are_obeyed() {
     let cluster = start(
-        "implicit_connect = true\nhide_server_info = true\nkeep_slashes = true\nnack_requeue = false\n\
+        "login_timeout_ms = 3000\nimplicit_connect = true\nhide_server_info = true\nkeep_slashes = true\nnack_requeue = false\n\
          topic_exchange = \"amq.direct\"\nvhost = \"own\"\ndefault_user = \"visitor\"\ndefault_pass = \"secret\"",
     );
     let dialogue = "$ add_user visitor secret\n$ set_permissions -p own visitor .* .* .*\n\
@@ -110,6 +111,17 @@ fn the_options_are_obeyed() {
     let mut client = Client::dial(&cluster.stomp_address(2));
     client.call("SEND  destination:/queue/a/b");
     await_rows(&cluster, "list_queues -p own name messages", "a/b 1");
+
+    client.send("SEND  destination:/queue/a/b  receipt:1");
+    client.stream.shutdown(Shutdown::Write).expect("the connection is open");
+    client.expect("RECEIPT");
+    for first in ["POST / HTTP/1.1\r\nHost: a\r\n\r\n\0SEND\ndestination:q\n\n\0", "CONNECT\n"] {
+        let mut client = Client::dial(&cluster.stomp_address(0));
+        client.stream.write_all(first.as_bytes()).expect("the connection is open");
+        client.expect("ERROR");
+        assert!(client.receive().is_none());
+    }
+    await_rows(&cluster, "list_queues -p own name messages", "a/b 2");
     cluster.finish();
 }
 

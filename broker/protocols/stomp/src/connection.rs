@@ -37,6 +37,10 @@ mod transaction;
 /// The estimated memory of a task and of each of its headers, beside their texts.
 const TASK_BYTES: usize = 1 << 10;
 const HEADER_BYTES: usize = 128;
+/// The cost of an ERROR, in steps of a turn's work. It is many times as long as the shortest frame that causes one.
+const ERROR_STEPS: usize = 100;
+/// A client with an incomplete CONNECT is told so long before the session's timeout, which closes without a word.
+const LOGIN_MARGIN_MS: u64 = 50;
 
 /// The protocol state of one client connection.
 pub struct Connection {
@@ -52,6 +56,8 @@ pub struct Connection {
     /// The bytes that have stayed in the input, and whether the session knows the size of their first frame.
     input_len: usize,
     is_announced: bool,
+    /// Whether those bytes wait for the login or for a task.
+    is_input_waiting: bool,
     tasks: VecDeque<Task>,
     tasks_bytes: usize,
     /// What the first task waits for.
@@ -122,7 +128,8 @@ impl Protocol for Connection {
         loop {
             self.perform_tasks();
             skip_filler(input);
-            self.session.pause_input(self.is_busy() && !input.is_empty());
+            self.is_input_waiting = self.is_busy() && !input.is_empty();
+            self.session.pause_input(self.is_input_waiting);
             // What a client holds can be settled whatever the metadata say.
             if !self.session.takes_input(input, |next| !(next.starts_with(b"ACK") || next.starts_with(b"NACK"))) {
                 break;
@@ -150,7 +157,10 @@ impl Protocol for Connection {
         self.perform_tasks();
         if !self.is_busy() {
             self.session.pause_input(false);
-            self.first_frames_ms.take_if(|due_ms| *due_ms <= self.session.now_ms() && self.input_len == 0);
+            self.first_frames_ms.take_if(|due_ms| *due_ms <= self.session.now_ms() && !self.is_input_waiting);
+        }
+        if self.login_due_ms().is_some_and(|due_ms| due_ms <= self.session.now_ms()) {
+            self.fail(&Fault::closing("Bad CONNECT", "the first frame was not complete in time"), None);
         }
     }
 
@@ -162,13 +172,15 @@ impl Protocol for Connection {
         matches!(self.state, State::Connecting(_)) || self.first_frames_ms.is_some()
     }
 
-    /// A SEND just before the socket closes must arrive.
+    /// A SEND just before the socket closes must arrive, and a client that has closed only its own half gets its receipts.
+    /// A subscriber is not waited for: it would go on taking messages.
     fn holds_input(&self) -> bool {
-        !self.tasks.is_empty()
+        let owes_receipt = self.sends.is_unconfirmed_from(0) || matches!(self.state, State::Ended(Some(_)));
+        !self.tasks.is_empty() || (owes_receipt && self.subscriptions.gauges().consumers == 0)
     }
 
     fn poll_ms(&self) -> Option<u64> {
-        self.first_frames_ms?.checked_sub(self.session.now_ms()).filter(|left_ms| *left_ms > 0)
+        self.first_frames_ms.or_else(|| self.login_due_ms())?.checked_sub(self.session.now_ms()).filter(|left_ms| *left_ms > 0)
     }
 
     fn buffered(&self) -> Buffered {
@@ -204,6 +216,7 @@ impl Connection {
             decoder: Decoder::default(),
             input_len: 0,
             is_announced: false,
+is_input_waiting: false,
             tasks: VecDeque::new(),
             tasks_bytes: 0,
             awaits: None,
@@ -215,6 +228,12 @@ impl Connection {
         }
     }
 
+    /// `None` until bytes have arrived, because TLS or WebSocket may not be ready for an ERROR before that.
+    fn login_due_ms(&self) -> Option<u64> {
+        let has_begun = matches!(self.state, State::New) && self.input_len > 0;
+        has_begun.then(|| self.session.limits().handshake_timeout_ms - LOGIN_MARGIN_MS)
+    }
+
     /// Whether the next frame has to wait.
     fn is_busy(&self) -> bool {
         matches!(self.state, State::Connecting(_)) || !self.tasks.is_empty()
@@ -223,7 +242,7 @@ impl Connection {
     /// Takes the next frame from the input, if it is complete and may be handled now.
     fn next_frame(&mut self, input: &mut BytesMut) -> Result<Option<Frame>, Fault> {
         let is_new = matches!(self.state, State::New);
-        if is_new && self.settings.implicit_connect && !connect::may_begin(input) {
+        if is_new && self.settings.implicit_connect && connect::is_implicit(input) {
             self.connect(None)?;
         } else if !is_new && self.session.is_alarmed() && (input.starts_with(b"SEND") || input.starts_with(b"COMMIT")) {
             self.session.block();
@@ -354,6 +373,8 @@ impl Connection {
             }
             (Event::CloseAnswerDue, State::Ended(receipt)) => {
                 receipt.take().into_iter().for_each(|receipt| self.send_receipt(&receipt));
+                // Unlike AMQP's clients, STOMP's may wait for the socket's end.
+                self.session.end(End::AfterOutput);
             }
             (_, State::Ended(_)) => {}
             (Event::Close(refusal), _) => return Err(refusal.into()),
@@ -364,10 +385,7 @@ impl Connection {
                 self.declared = if let Answer::Queue { name, .. } = answer { Some(name) } else { None };
                 self.end_wait(Awaits::Answer);
             }
-            (Event::Answered(_, Err(refusal)), _) => {
-                let receipt = self.tasks.front_mut().and_then(|task| task.receipt.take());
-                self.fail(&refusal.into(), receipt.as_deref());
-            }
+            (Event::Answered(_, Err(refusal)), _) => return Err(refusal.into()),
             (Event::Decided, _) => self.end_wait(Awaits::Decision),
             (Event::Review, _) => self.review_bindings()?,
             (Event::ConsumerEnded(_, _, tag, refusal), _) => self.on_consumer_ended(&tag, refusal)?,
@@ -401,14 +419,17 @@ impl Connection {
         self.send(Head::new("RECEIPT").with("receipt-id", receipt), Bytes::new());
     }
 
-    /// Sends an ERROR, for the frame with this `receipt`.
+    /// Sends an ERROR, for the frame with this `receipt` or else for the one that is being performed.
     fn fail(&mut self, fault: &Fault, receipt: Option<&str>) {
+        self.session.add_work(ERROR_STEPS);
+        let receipt = receipt.or_else(|| self.tasks.back()?.receipt.as_deref());
         let mut head = Head::new("ERROR").with("message", &fault.message);
         receipt.iter().for_each(|receipt| head.add("receipt-id", receipt));
         fault.subscription.iter().for_each(|id| head.add("subscription", id));
         let head = head.with("content-type", "text/plain").with("version", VERSIONS.join(","));
         self.send(head, fault.text.replace('\0', "\u{fffd}").into());
-        if !fault.closes {
+        // A client that does not read would have its errors pile up.
+        if !fault.closes && self.session.requests_max() > 0 {
             return;
         }
         let (peer, error, reason) = (self.session.endpoints().peer, &*fault.message, &fault.text);

@@ -33,6 +33,8 @@ pub(crate) fn properties(frame: &Frame) -> Result<Properties, Fault> {
             "app-id" => properties.app_id = short()?,
             "priority" => properties.priority = parsed(name, Some(value), "a number from 0 to 255")?,
             "timestamp" => properties.timestamp = parsed(name, Some(value), "a whole number")?,
+            // As a MESSAGE has it.
+            "persistent" if value == "1" => properties.delivery_mode = Some(1),
             "persistent" => properties.delivery_mode = (flag(name, Some(value))? == Some(true)).then_some(PERSISTENT),
             _ => {
                 let key = ShortStr::new(name).map_err(|_| Fault::invalid_header(name, "named in at most 255 bytes"))?;

@@ -54,7 +54,9 @@ impl Shape {
         let (durable, exclusive, auto_delete) = (given("durable")?, given("exclusive")?, given("auto-delete")?);
         let is_asked = durable.or(exclusive).or(auto_delete).is_some() || !arguments.is_empty();
         let is_replicated = matches!(frame.header("x-queue-type"), Some("quorum" | "stream"));
-        let durable = is_replicated || durable.or(given("persistent")?).unwrap_or(kind == Kind::Queue);
+        // In a SEND it is meant for the message. RabbitMQ makes an exclusive queue for `false`, which ends with its sender.
+        let persistent = if frame.command() == "SEND" { None } else { given("persistent")? };
+        let durable = is_replicated || durable.or(persistent).unwrap_or(kind == Kind::Queue);
         Ok(Self {
             durable,
             exclusive: !is_replicated && exclusive.unwrap_or(!durable || kind == Kind::Exchange),

@@ -41,9 +41,11 @@ pub(crate) fn session_name(SessionId { node, incarnation, id }: SessionId) -> St
     format!("session-{}", URL_SAFE_NO_PAD.encode(Md5::digest(format!("{node}.{incarnation}.{id}"))))
 }
 
-/// Whether the first frame may be a CONNECT, as far as it has arrived.
-pub(super) fn may_begin(input: &[u8]) -> bool {
-    [&b"CONNECT"[..], b"STOMP"].iter().any(|command| input.iter().zip(*command).all(|(given, own)| given == own))
+/// Whether the input begins with a frame that can stand for CONNECT. An HTTP request cannot, so no web page can make a browser
+/// send frames to this port.
+pub(super) fn is_implicit(input: &[u8]) -> bool {
+    let after = |command: &str| input.strip_prefix(command.as_bytes());
+    ["SEND", "SUBSCRIBE", "BEGIN", "DISCONNECT"].into_iter().filter_map(after).any(|rest| matches!(rest, [b'\r' | b'\n', ..]))
 }
 
 fn bad_connect(text: impl Into<String>) -> Fault {

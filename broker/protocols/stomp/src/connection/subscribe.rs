@@ -14,7 +14,7 @@ use warren_model::types::table::Table;
 use warren_proto::queue::Delete;
 use warren_proto::record::Outcome;
 use warren_session::session::consume::Consume;
-use warren_session::session::{Need, Parcel, Refusal, Request, Tags};
+use warren_session::session::{Need, Parcel, Refusal, Request, Tags, decided};
 
 use super::connect::Version;
 use super::{Awaits, Connection, Step};
@@ -133,7 +133,7 @@ impl Subscribe {
 fn tag_of(frame: &Frame) -> Result<String, Fault> {
     match (frame.header("id"), frame.header("destination")) {
         (Some(id), _) if id.len() > LEN_MAX => Err(Fault::invalid_header("id", "at most 255 bytes long")),
-        (Some(id), _) if id.starts_with(TEMP_QUEUE) => Err(Fault::invalid_header("id", "no /temp-queue/")),
+        (Some(id), _) if id.starts_with(TEMP_QUEUE) => Err(Fault::invalid_header("id", "one that does not begin with /temp-queue/")),
         (Some(id), _) => Ok([WITH_ID, id].concat()),
         (None, Some(destination)) => Ok([WITHOUT_ID, destination].concat()),
         (None, None) => Err(Fault::missing("Missing destination or id", frame.command(), "id")),
@@ -162,8 +162,8 @@ impl Connection {
                 shape.take_if(|shape| kind == Kind::ExistingQueue || (exists && !shape.is_asked));
                 key.as_str().into()
             }
-            (_, Some(name), _) if name.len() > LEN_MAX => {
-                return Err(Fault::invalid_header("x-queue-name", "at most 255 bytes long"));
+            (_, Some(name), _) if !(1..=LEN_MAX).contains(&name.len()) || name.contains(['\r', '\n']) => {
+                return Err(Fault::invalid_header("x-queue-name", "one line of 1 to 255 bytes"));
             }
             (_, Some(name), _) => name.into(),
             (_, None, Some(id)) if is_durable => durable_name(&key, id).into(),
@@ -177,8 +177,15 @@ impl Connection {
         Ok(Box::new(Subscribe { tag, ack, queue, shape, consume: Some(consume), binding }))
     }
 
-    /// Declares, consumes and binds. In this order an auto-delete queue does not stay behind if the binding is refused.
+    /// Declares, consumes and binds. In this order an auto-delete queue does not stay behind if the exchange is missing.
     pub(super) fn subscribe(&mut self, subscribe: &mut Subscribe) -> Step {
+        // A durable subscription's queue may be bound already, and must deliver nothing without that permission.
+        if let (Some(_), Some((exchange, key))) = (&subscribe.shape, &subscribe.binding) {
+            let queue = metadata::Destination::Queue(subscribe.queue.clone());
+            if decided(self.session.check(Need::Binding(exchange, &queue, key)))?.is_none() {
+                return Ok(Some(Awaits::Decision));
+            }
+        }
         if let Some(shape) = subscribe.shape.take() {
             self.session.request(self.channel, shape.declare(&subscribe.queue, true));
         } else if let Some(consume) = subscribe.consume.take() {

@@ -363,7 +363,8 @@ impl Mutation {
             | Self::DropsFilters
             | Self::HidesResends
             | Self::KeepsRetainFlag => crate::devices::FIRST_SEED,
-            Self::AnswersCommitAtOnce | Self::CommitsAbort => crate::client::stomp::FIRST_SEED,
+            Self::AnswersCommitAtOnce => crate::client::stomp::FIRST_SEED + 8,
+            Self::CommitsAbort => crate::client::stomp::FIRST_SEED,
             _ => 1,
         }
     }

@@ -315,8 +315,8 @@ const OTHERS: &[(&str, &str)] = &[
     ("rabbitmq.leave_data_behind", "true"),
 ];
 
-pub(crate) fn protocols() -> Vec<Box<dyn protocols::Section>> {
-    vec![Box::<mqtt::options::Mqtt>::default(), Box::<stomp::options::Stomp>::default()]
+pub(crate) fn protocols() -> Vec<Box<dyn crate::protocols::Section>> {
+    vec![Box::<crate::mqtt::options::Mqtt>::default(), Box::<crate::stomp::options::Stomp>::default()]
 }
 
 /// Every option's key with such a value. The TLS options have the same values in all sections.

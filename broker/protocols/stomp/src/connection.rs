@@ -180,7 +180,10 @@ impl Protocol for Connection {
     }
 
     fn poll_ms(&self) -> Option<u64> {
-        self.first_frames_ms.or_else(|| self.login_due_ms())?.checked_sub(self.session.now_ms()).filter(|left_ms| *left_ms > 0)
+        self.first_frames_ms
+            .or_else(|| self.login_due_ms())?
+            .checked_sub(self.session.now_ms())
+            .filter(|left_ms| *left_ms > 0)
     }
 
     fn buffered(&self) -> Buffered {
@@ -208,7 +211,7 @@ impl Connection {
         let settings = session.limits().protocol.clone().and_then(|settings| settings.downcast().ok());
         Self {
             settings: settings.expect("the limits of a STOMP port have its settings"),
-            name: session_name(session.id()),
+            name: session_name(session.endpoints()),
             session,
             state: State::New,
             version: Version::V10,
@@ -216,7 +219,7 @@ impl Connection {
             decoder: Decoder::default(),
             input_len: 0,
             is_announced: false,
-is_input_waiting: false,
+            is_input_waiting: false,
             tasks: VecDeque::new(),
             tasks_bytes: 0,
             awaits: None,

@@ -6,6 +6,7 @@ use warren_admin::protocols::Verb;
 use warren_admin_api::Rows;
 use warren_admin_api::listed::{self, names};
 use warren_ctl::command::{Command, command};
+use warren_session::session::Endpoints;
 use warren_session::session::describe::ConnectionInfo;
 
 use crate::connection::session_name;
@@ -27,7 +28,9 @@ async fn list(admin: &Admin) -> Rows {
     all.retain(|connection| connection.protocol_title.contains("STOMP"));
     let row = |connection: ConnectionInfo| {
         let version = connection.protocol_title.rsplit(' ').next().unwrap_or_default().to_owned();
-        let (session_id, is_certified) = (session_name(connection.session), connection.auth_mechanism == "EXTERNAL");
+        let ConnectionInfo { peer, local, connected_at_ms, .. } = connection;
+        let session_id = session_name(Endpoints { peer, local, connected_at_ms });
+        let is_certified = connection.auth_mechanism == "EXTERNAL";
         let mut row = admin.connection_row(connection);
         (row["session_id"], row["version"]) = (session_id.into(), version.into());
         (row["conn_name"], row["connection_state"]) = (row["name"].clone(), row["state"].clone());

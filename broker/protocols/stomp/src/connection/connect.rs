@@ -6,8 +6,7 @@ use bytes::Bytes;
 use md5::{Digest as _, Md5};
 use warren_machines::auth::{Identity, Mechanism, PlainCredentials};
 use warren_model::RABBITMQ_VERSION;
-use warren_proto::record::SessionId;
-use warren_session::session::{Event, Refusal};
+use warren_session::session::{Endpoints, Event, Refusal};
 
 use super::{Connection, State};
 use crate::codec::{Frame, Head};
@@ -37,15 +36,18 @@ pub(super) struct Connecting {
 }
 
 /// The header `session` of CONNECTED.
-pub(crate) fn session_name(SessionId { node, incarnation, id }: SessionId) -> String {
-    format!("session-{}", URL_SAFE_NO_PAD.encode(Md5::digest(format!("{node}.{incarnation}.{id}"))))
+pub(crate) fn session_name(endpoints: Endpoints) -> String {
+    format!("session-{}", URL_SAFE_NO_PAD.encode(Md5::digest(format!("{endpoints} {}", endpoints.connected_at_ms))))
 }
 
 /// Whether the input begins with a frame that can stand for CONNECT. An HTTP request cannot, so no web page can make a browser
 /// send frames to this port.
 pub(super) fn is_implicit(input: &[u8]) -> bool {
     let after = |command: &str| input.strip_prefix(command.as_bytes());
-    ["SEND", "SUBSCRIBE", "BEGIN", "DISCONNECT"].into_iter().filter_map(after).any(|rest| matches!(rest, [b'\r' | b'\n', ..]))
+    ["SEND", "SUBSCRIBE", "BEGIN", "DISCONNECT"]
+        .into_iter()
+        .filter_map(after)
+        .any(|rest| matches!(rest, [b'\r' | b'\n', ..]))
 }
 
 fn bad_connect(text: impl Into<String>) -> Fault {

@@ -66,7 +66,7 @@ impl Outgoing {
             shape: (destination.kind == Kind::Queue).then(|| Shape::of(frame, Kind::Queue)).transpose()?,
             destination,
             requests: 0,
-has_declared: false,
+            has_declared: false,
             properties: message::properties(frame)?,
             // A slice would keep the whole read buffer in memory until the commit.
             body: if is_in_transaction { Bytes::copy_from_slice(&frame.body) } else { frame.body.clone() },

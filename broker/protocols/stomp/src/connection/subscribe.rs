@@ -133,7 +133,9 @@ impl Subscribe {
 fn tag_of(frame: &Frame) -> Result<String, Fault> {
     match (frame.header("id"), frame.header("destination")) {
         (Some(id), _) if id.len() > LEN_MAX => Err(Fault::invalid_header("id", "at most 255 bytes long")),
-        (Some(id), _) if id.starts_with(TEMP_QUEUE) => Err(Fault::invalid_header("id", "one that does not begin with /temp-queue/")),
+        (Some(id), _) if id.starts_with(TEMP_QUEUE) => {
+            Err(Fault::invalid_header("id", "one that does not begin with /temp-queue/"))
+        }
         (Some(id), _) => Ok([WITH_ID, id].concat()),
         (None, Some(destination)) => Ok([WITHOUT_ID, destination].concat()),
         (None, None) => Err(Fault::missing("Missing destination or id", frame.command(), "id")),

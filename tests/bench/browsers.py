@@ -5,6 +5,7 @@ Each speaks STOMP over WebSocket, subscribes to a common topic and to one of its
 
 import asyncio
 import os
+import socket
 import sys
 import time
 
@@ -15,9 +16,9 @@ PATIENCE_S = 300
 subscribed, reached, failures = {}, set(), []
 
 
-def send(writer, frame):
+def message(frame):
     """A short text message, with a mask that changes nothing."""
-    writer.write(bytes([0x81, 0x80 | len(frame), 0, 0, 0, 0]) + frame.encode())
+    return bytes([0x81, 0x80 | len(frame), 0, 0, 0, 0]) + frame.encode()
 
 
 async def receive(reader, command):
@@ -30,10 +31,11 @@ async def receive(reader, command):
 
 async def connect(port, number):
     # An address has too few ephemeral ports for several waves.
-    reader, writer = await asyncio.open_connection("127.0.0.1", port, local_addr=(f"127.1.0.{1 + number // 1000}", 0))
-    writer.write(UPGRADE)
+    plain = socket.create_connection(("127.0.0.1", port), source_address=(f"127.1.0.{1 + number // 1000}", 0))
+    # This process would get back to it only after seconds, and a busy node closes a client that is silent for one.
+    plain.sendall(UPGRADE + message("CONNECT\naccept-version:1.2\nlogin:guest\npasscode:guest\n\n\0"))
+    reader, writer = await asyncio.open_connection(sock=plain)
     await reader.readuntil(b"\r\n\r\n")
-    send(writer, "CONNECT\naccept-version:1.2\nlogin:guest\npasscode:guest\n\n\0")
     await receive(reader, b"CONNECTED")
     return reader, writer
 
@@ -43,8 +45,8 @@ async def browser(number):
         writer = None
         try:
             reader, writer = await connect(PORTS[attempt % len(PORTS)], number)
-            send(writer, "SUBSCRIBE\nid:1\ndestination:/topic/all\n\n\0")
-            send(writer, f"SUBSCRIBE\nid:2\ndestination:/topic/user.{number}\nreceipt:1\n\n\0")
+            writer.write(message("SUBSCRIBE\nid:1\ndestination:/topic/all\n\n\0"))
+            writer.write(message(f"SUBSCRIBE\nid:2\ndestination:/topic/user.{number}\nreceipt:1\n\n\0"))
             await receive(reader, b"RECEIPT")
             subscribed[number] = writer
             while await receive(reader, b"MESSAGE"):
@@ -71,7 +73,7 @@ async def wave(title, gone):
     seconds = await until(lambda: len(subscribed) == COUNT and gone.isdisjoint(subscribed.values()))
     reached.clear()
     _, writer = await connect(PORTS[0], 0)
-    send(writer, "SEND\ndestination:/topic/all\n\nhello\0")
+    writer.write(message("SEND\ndestination:/topic/all\n\nhello\0"))
     broadcast = await until(lambda: len(reached) == COUNT)
     print(f"| {title} | {len(gone) or COUNT:,} | {seconds:.1f} | {len(failures):,} | {broadcast:.2f} |", flush=True)
     failures.clear()

@@ -183,10 +183,10 @@ def test_only_certificates_get_in_if_the_configuration_says_so():
 
 def test_images_are_built_from_it():
     dockerfile = """FROM warren:4-management
-        RUN rabbitmq-plugins enable --offline rabbitmq_tracing rabbitmq_shovel rabbitmq_consistent_hash_exchange
+        RUN rabbitmq-plugins enable --offline rabbitmq_aws rabbitmq_shovel rabbitmq_consistent_hash_exchange
         RUN touch /plugins/a.ez $RABBITMQ_HOME/plugins/b.ez && chown rabbitmq:rabbitmq /etc/rabbitmq/enabled_plugins"""
     compose({"hare": {"image": "derived", "build": "."}}, {"Dockerfile": dockerfile})
-    assert re.findall(r"ERROR.* no plugin (\w+)", await_start("hare")) == ["rabbitmq_tracing"]
+    assert re.findall(r"ERROR.* no plugin (\w+)", await_start("hare")) == ["rabbitmq_aws"]
     publish_and_consume()
 
 

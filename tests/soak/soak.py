@@ -23,7 +23,7 @@ from pathlib import Path
 
 SECONDS = int(os.environ.get("SOAK_S", 7200))
 CLUSTER, DIRECTORY = os.environ["WARREN_TEST_NODES"], Path(os.environ["WARREN_CLUSTER_DIR"])
-AMQP, MQTT, HTTP = (os.environ[f"WARREN_TEST_{name}"].split(",") for name in ("AMQP", "MQTT", "HTTP"))
+AMQP, MQTT, STOMP, HTTP = (os.environ[f"WARREN_TEST_{name}"].split(",") for name in ("AMQP", "MQTT", "STOMP", "HTTP"))
 PERF = [os.environ["WARREN_BIN"] + "/warren", "perf", "--quiet", "--delete"]
 
 CHECKED = {
@@ -33,6 +33,7 @@ CHECKED = {
     "amqp10": "--protocol amqp10 --rate 300 --size 256",
     "mqtt5-qos2": "--protocol mqtt5 --qos 2 --rate 150 --size 64",
     "mqtt311-qos1": "--protocol mqtt311 --qos 1 --rate 150 --size 64",
+    "stomp": "--rate 300 --size 256",
 }
 PASSING = {
     "transient": "--transient --queues 20 --publishers 5 --consumers 5 --rate 500 --seconds 2",
@@ -65,6 +66,8 @@ is_over = threading.Event()
 def perf(name, options, nodes=slice(None)):
     scheme, addresses = ("mqtt", MQTT) if "--protocol mqtt" in options else ("amqp", AMQP)
     uris = [f"--uri={scheme}://guest:guest@{address}" for address in addresses[nodes]]
+    if name == "stomp":
+        uris += [f"--stomp-port={address.rpartition(':')[2]}" for address in STOMP[nodes]]
     return [*PERF, *uris, "--queue-prefix", name, *options.split()]
 
 

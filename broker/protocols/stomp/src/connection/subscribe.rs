@@ -182,7 +182,7 @@ impl Connection {
     /// Declares, consumes and binds. In this order an auto-delete queue does not stay behind if the exchange is missing.
     pub(super) fn subscribe(&mut self, subscribe: &mut Subscribe) -> Step {
         // A durable subscription's queue may be bound already, and must deliver nothing without that permission.
-        if let (Some(_), Some((exchange, key))) = (&subscribe.shape, &subscribe.binding) {
+        if let (Some(_), Some((exchange, key))) = (&subscribe.consume, &subscribe.binding) {
             let queue = metadata::Destination::Queue(subscribe.queue.clone());
             if decided(self.session.check(Need::Binding(exchange, &queue, key)))?.is_none() {
                 return Ok(Some(Awaits::Decision));

@@ -22,6 +22,7 @@ mod delays;
 mod diagnostics;
 mod dormancy;
 mod drill;
+mod events;
 mod features;
 mod http_logins;
 mod http_rules;

@@ -27,6 +27,7 @@ mod damage;
 mod devices;
 mod disk;
 mod early;
+mod events;
 mod faults;
 mod features;
 mod ledger;

@@ -265,6 +265,8 @@ pub struct Base {
     pub config_version: u64,
     /// Whether the queue was deleted. Only its dead letters are left then.
     pub ended: bool,
+    /// Who has deleted it; empty: the broker. It only labels an event, so snapshots leave it out.
+    pub ended_by: Box<str>,
     pub(crate) sessions: Slab<Session>,
     pub(crate) session_slots: BTreeMap<SessionId, u32>,
     pub(crate) consumers: Consumers,
@@ -304,6 +306,7 @@ impl Base {
             config,
             config_version: 0,
             ended: false,
+            ended_by: Box::default(),
             sessions: Slab::new(),
             session_slots: BTreeMap::new(),
             live_entries: LiveEntries::default(),

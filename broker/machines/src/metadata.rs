@@ -36,6 +36,7 @@ pub use self::checks::{
     check_exchange_declare, check_exchange_name, check_new_queue, check_queue_name, check_server_named, fill_in_type,
 };
 pub use self::codec::table as serde_table;
+pub use self::connections::{EVENT_EXCHANGE, TrackedConnection};
 pub use self::edit::predeclared;
 pub use self::filters::{ChangeFilters, Filters};
 pub use self::layouts::Load;
@@ -60,6 +61,7 @@ mod bridge_leases;
 mod change;
 mod checks;
 mod codec;
+mod connections;
 mod edit;
 mod filters;
 mod layouts;
@@ -103,6 +105,8 @@ pub enum Effect {
     },
     /// The request is a duplicate whose outcome is no longer known. The requester must stop retrying it.
     OutcomeUnknown(Request),
+    /// A change of [settings](Change::is_setting) was made, by its own request or as a part of another change.
+    SettingChanged(Box<Change>),
     VhostDeleted(VhostName),
     UserDeleted(UserName),
     ExchangeDeclared(Arc<Exchange>),

@@ -23,7 +23,7 @@ use warren_directory::budget::{Budget, NodeMemory};
 use warren_directory::directory::Directory;
 use warren_directory::metadata::MetadataClient;
 use warren_directory::stage::Stage;
-use warren_directory::{clock, fatal, statistics};
+use warren_directory::{clock, events, fatal, statistics};
 use warren_machines::auth::PasswordHash;
 use warren_machines::metadata::{AddUser, Bootstrap, NodeIncarnation, View};
 use warren_model::name::node_id;
@@ -155,8 +155,11 @@ impl Node {
         let transport = peer_links.transport();
 
         let view = View::with_clock(warren_directory::clock::own_ms);
-        let directory =
-            Arc::new(Directory::new(node_incarnation, view.clone(), transport.clone()).with_previews(previews(config)));
+        let directory = Arc::new(
+            Directory::new(node_incarnation, view.clone(), transport.clone())
+                .with_previews(previews(config))
+                .with_events(event_settings(config)),
+        );
         let writer = Arc::new(Writer::start(data.store.clone(), |error| fatal::stop(&error))?);
         let workers = match config.runtime.workers {
             0 => std::thread::available_parallelism().map_or(1, usize::from),
@@ -306,6 +309,10 @@ impl Node {
         {
             tracing::error!("the default user cannot log in until `warrenctl change_password` is run: {reason}");
         }
+        self.admin.declare_event_exchange(!config.events.vhost.is_empty()).await;
+        if config.events.enabled && self.metadata.view().catalog().version() < warren_proto::version::EVENTS {
+            tracing::warn!("the event exchange is created after `warrenctl enable_feature_flag all`");
+        }
         Ok(true)
     }
 
@@ -394,6 +401,13 @@ fn peer_link_queue_bytes(config: &Config) -> usize {
 fn previews(config: &Config) -> NodeMemory {
     let quarter = config.limits.node_bytes_max() / 4;
     NodeMemory::of(Budget::Previews, quarter)
+}
+
+/// The events that wait to be published may take 1/32 of the memory watermark.
+fn event_settings(config: &Config) -> events::Settings {
+    let vhost = if config.events.vhost.is_empty() { &config.users.default_vhost } else { &config.events.vhost };
+    let backlog_bytes_max = config.limits.node_bytes_max() / 32;
+    events::Settings { is_enabled: config.events.enabled, vhost: vhost.as_str().into(), backlog_bytes_max }
 }
 
 /// Transient queues keep at most an eighth of the memory watermark in memory, so that they page out long before an alarm.

@@ -68,6 +68,9 @@ impl Node {
                     config.bridge.tls.clone(),
                 );
                 admin.start_migrations(&management.handle(), Arc::clone(&service.shared));
+                let (publisher, shared, protocol) =
+                    (admin.clone(), Arc::clone(&service.shared), config.events.protocol);
+                management.spawn_fn(move || drop(actix::spawn(publisher.publish_events(shared, protocol))));
                 startup::complete(config);
             }
             let watch = actix::spawn(report_alarms(alarms.clone(), directory.clone(), service.connections.clone()));
@@ -97,6 +100,7 @@ impl Node {
                 if is_drained {
                     service.connections.close_all(false, SHUTDOWN).await;
                 }
+                admin.flush_events(SHUTDOWN).await;
                 admin.await_transient_dead_letters(SHUTDOWN).await;
                 return Ok(next);
             }
@@ -154,6 +158,7 @@ impl Node {
             cluster_name: config.cluster.shown_name(),
             node_name: config.node.name.clone(),
             traces: self.admin.traces(),
+            has_events: config.events.enabled,
             panics_on: test_switch("WARREN_TEST_PANICS_ON"),
             ..Limits::default()
         };

@@ -193,6 +193,7 @@ fn delete(machine: &mut impl Rules, slot: u32, seq: u64, delete: &queue::Delete,
         return base.reply(slot, seq, ReplyKind::DeleteRefused(queue::DeleteRefused { in_use, not_empty }), out);
     }
     base.reply(slot, seq, ReplyKind::Deleted(queue::Deleted { count }), out);
+    machine.base_mut().ended_by = delete.user.as_str().into();
     end(machine, out);
 }
 

@@ -6,13 +6,13 @@ use warren_model::exchange;
 use warren_proto::NodeId;
 use warren_proto::machine::Meta;
 
-use super::change::{AddUser, Bootstrap, Change, DeclareQueue, DescribeVhost, SetPermissions};
+use super::change::{AddUser, Bootstrap, Change, DeclareExchange, DeclareQueue, DescribeVhost, SetPermissions};
 use super::edit::{Edit, VHOST_IDS};
 use super::limits::Limits;
 use super::objects::{Node, NodeIncarnation, Placement, Resource, User, Vhost};
 use super::permission::Permission;
 use super::policy::Policy;
-use super::{Catalog, Effect, Kind, Outcome, Refusal, bridge_leases, checks, codec, moves, nodes};
+use super::{Catalog, EVENT_EXCHANGE, Effect, Kind, Outcome, Refusal, bridge_leases, checks, codec, moves, nodes};
 
 /// An id is the entry's index followed by a counter of this many bits.
 const ID_BITS: u32 = 16;
@@ -89,7 +89,19 @@ fn perform(edit: Edit<'_>, change: Change) -> Result<Outcome, Refusal> {
     perform_allowed(edit, change)
 }
 
-fn perform_allowed(mut edit: Edit<'_>, change: Change) -> Result<Outcome, Refusal> {
+fn perform_allowed(Edit { catalog, out, id }: Edit<'_>, change: Change) -> Result<Outcome, Refusal> {
+    let setting = change.is_setting().then(|| Box::new(change.clone()));
+    // What is deleted follows its parts, and what is made precedes them.
+    let is_last = matches!(change, Change::DeleteVhost { .. } | Change::DeleteUser { .. });
+    let first = out.len();
+    let outcome = make(Edit { catalog, out, id }, change)?;
+    if let Some(setting) = setting {
+        out.insert(if is_last { out.len() } else { first }, Effect::SettingChanged(setting));
+    }
+    Ok(outcome)
+}
+
+fn make(mut edit: Edit<'_>, change: Change) -> Result<Outcome, Refusal> {
     match change {
         Change::SetMigration { vhost, mut migration } => {
             edit.catalog.check_revision(&vhost, migration.revision)?;
@@ -211,6 +223,17 @@ fn perform_allowed(mut edit: Edit<'_>, change: Change) -> Result<Outcome, Refusa
         }
         Change::QueueMoved { group, placement_epoch } => moves::queue_moved(edit, group, placement_epoch),
         Change::NoOp => {}
+        Change::DeclareEventExchange { vhost } => {
+            if !edit.catalog.space(&vhost)?.exchanges.contains_key(EVENT_EXCHANGE) {
+                let name = EVENT_EXCHANGE.into();
+                let declare = DeclareExchange { vhost, name, durable: true, internal: true, ..Default::default() };
+                edit.add_exchange(exchange::Kind::Topic, declare);
+            }
+        }
+        Change::TrackConnections { added, removed } => {
+            edit.catalog.connections.extend(added.into_iter().map(|(session, added)| (session, Arc::new(added))));
+            removed.iter().for_each(|session| drop(edit.catalog.connections.remove(session)));
+        }
         Change::SkipEntry { group, entry } => {
             if let Some(queue) =
                 edit.catalog.queue_by_group(group).cloned().filter(|queue| !queue.is_delay() && !queue.is_history())
@@ -318,14 +341,18 @@ fn add_vhost(edit: &mut Edit<'_>, mut describe: DescribeVhost) {
     edit.add_vhost(Vhost { limits: defaults.limits, ..vhost(describe) });
     for set in defaults.policies {
         let (operator, policy) = (set.operator, set.name.clone());
+        edit.report(Change::SetPolicy(set.clone()));
         edit.put_policy(&name, operator, &policy, Some(Policy::new(set)));
     }
     for (add, [configure, write, read]) in defaults.users {
         let user_name = add.name.clone();
         if edit.catalog.user(&user_name).is_none() {
+            edit.report(Change::AddUser(add.clone()));
             edit.put_user(user(add, edit.id));
         }
-        edit.put_permission(user_name, name.clone(), Permission::new(&configure, &write, &read));
+        edit.put_permission(user_name.clone(), name.clone(), Permission::new(&configure, &write, &read));
+        let (user, vhost) = (user_name, name.clone());
+        edit.report(Change::SetPermissions(SetPermissions { user, vhost, configure, write, read }));
     }
 }
 

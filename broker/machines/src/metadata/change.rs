@@ -10,6 +10,7 @@ use warren_proto::{GroupId, NodeId, version};
 
 use super::arguments::{self, keys::policy_key_since};
 use super::bridge_leases::{Checkpoint, LeaseStep};
+use super::connections::TrackedConnection;
 use super::filters::ChangeFilters;
 use super::limits::Limits;
 use super::migration::Migration;
@@ -211,6 +212,15 @@ pub enum Change {
         revision: u64,
         change: Box<Change>,
     },
+    /// Creates the [event exchange](super::EVENT_EXCHANGE) in this vhost, unless it exists.
+    DeclareEventExchange {
+        vhost: VhostName,
+    },
+    /// Adds tracked connections, and then removes some.
+    TrackConnections {
+        added: Vec<(SessionId, TrackedConnection)>,
+        removed: Vec<SessionId>,
+    },
     /// Changes nothing. Once it is applied on the proposer's node, that node has all changes that were committed before
     /// it was proposed.
     NoOp,
@@ -238,6 +248,31 @@ impl Change {
                 | Self::ChangeFilters(_)
                 | Self::BridgeLease { .. }
                 | Self::SessionEnded { .. }
+                | Self::TrackConnections { .. }
+        )
+    }
+
+    /// Whether this sets or clears a vhost, a user, a permission, a policy, a limit or a parameter.
+    pub fn is_setting(&self) -> bool {
+        matches!(
+            self,
+            Self::AddVhost(_)
+                | Self::SetVhost(_)
+                | Self::DeleteVhost { .. }
+                | Self::AddUser(_)
+                | Self::ChangePassword { .. }
+                | Self::SetTags { .. }
+                | Self::DeleteUser { .. }
+                | Self::SetPermissions(_)
+                | Self::ClearPermissions { .. }
+                | Self::SetTopicPermission(_)
+                | Self::ClearTopicPermission { .. }
+                | Self::SetPolicy(_)
+                | Self::ClearPolicy { .. }
+                | Self::SetVhostLimits { .. }
+                | Self::SetUserLimits { .. }
+                | Self::SetParameter(_)
+                | Self::ClearParameter { .. }
         )
     }
 
@@ -252,6 +287,7 @@ impl Change {
             Self::SetPolicy(set) => {
                 set.definition.keys().map(|key| policy_key_since(key)).fold(version::FIRST, u16::max)
             }
+            Self::DeclareEventExchange { .. } | Self::TrackConnections { .. } => version::EVENTS,
             // No `_` arm, so that whoever adds a kind of change has to state which log format version introduces it.
             Self::Bootstrap(_)
             | Self::AddVhost(_)

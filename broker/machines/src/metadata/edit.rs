@@ -10,7 +10,7 @@ use warren_proto::record::SessionId;
 use warren_proto::{GroupId, NodeId};
 
 use super::arguments::{Arguments, Kind};
-use super::change::{Bind, DeclareExchange, DeclareQueue, SetTopicPermission};
+use super::change::{Bind, Change, DeclareExchange, DeclareQueue, SetTopicPermission};
 use super::filters::ChangeFilters;
 use super::objects::{Binding, Destination, Exchange, NodeIncarnation, Placement, Purpose, Queue, User, Vhost};
 use super::permission::{Permission, TopicPermission};
@@ -52,6 +52,11 @@ impl Edit<'_> {
         self.catalog.routing_version = self.id;
     }
 
+    /// Says that the change has this one as a part.
+    pub(super) fn report(&mut self, part: Change) {
+        self.out.push(Effect::SettingChanged(Box::new(part)));
+    }
+
     pub(super) fn add_vhost(&mut self, vhost: Vhost) {
         let name = vhost.name.clone();
         let mut space = VhostContents::new(Arc::new(vhost));
@@ -80,9 +85,13 @@ impl Edit<'_> {
             self.out.push(Effect::ExchangeDeleted(exchange.clone()));
             self.remove_hidden_queue(exchange);
         }
-        remove_where(&mut self.catalog.permissions, |(_, vhost)| vhost == name);
-        remove_where(&mut self.catalog.topics, |(_, vhost)| vhost == name);
-        remove_where(&mut self.catalog.parameters, |(vhost, _, _)| vhost == name);
+        self.remove_permissions(|(_, vhost)| vhost == name);
+        for (vhost, component, name) in remove_where(&mut self.catalog.parameters, |(vhost, _, _)| vhost == name) {
+            self.report(Change::ClearParameter { vhost, component, name });
+        }
+        for (operator, policy) in space.policies.keys().cloned() {
+            self.report(Change::ClearPolicy { vhost: name.clone(), name: policy, operator });
+        }
         self.out.push(Effect::VhostDeleted(name.clone()));
         self.routes_changed();
     }
@@ -194,9 +203,18 @@ impl Edit<'_> {
 
     pub(super) fn remove_user(&mut self, name: &UserName) {
         self.catalog.users.remove(name);
-        remove_where(&mut self.catalog.permissions, |(user, _)| user == name);
-        remove_where(&mut self.catalog.topics, |(user, _)| user == name);
+        self.remove_permissions(|(user, _)| user == name);
         self.out.push(Effect::UserDeleted(name.clone()));
+    }
+
+    /// Removes permissions, also those for topics.
+    fn remove_permissions(&mut self, is_gone: impl Fn(&(UserName, VhostName)) -> bool) {
+        for (user, vhost) in remove_where(&mut self.catalog.permissions, &is_gone) {
+            self.report(Change::ClearPermissions { user, vhost });
+        }
+        for (user, vhost) in remove_where(&mut self.catalog.topics, &is_gone) {
+            self.report(Change::ClearTopicPermission { user, vhost, exchange: None });
+        }
     }
 
     pub(super) fn put_permission(&mut self, user: UserName, vhost: VhostName, permission: Permission) {
@@ -510,11 +528,13 @@ impl Edit<'_> {
     }
 }
 
-fn remove_where<K: Clone + Ord, V: Clone>(map: &mut imbl::OrdMap<K, V>, is_gone: impl Fn(&K) -> bool) {
+/// Returns the keys that it has removed.
+fn remove_where<K: Clone + Ord, V: Clone>(map: &mut imbl::OrdMap<K, V>, is_gone: impl Fn(&K) -> bool) -> Vec<K> {
     let gone: Vec<K> = map.keys().filter(|key| is_gone(key)).cloned().collect();
-    for key in gone {
-        map.remove(&key);
+    for key in &gone {
+        map.remove(key);
     }
+    gone
 }
 
 impl VhostContents {

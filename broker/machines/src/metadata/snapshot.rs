@@ -9,6 +9,7 @@ use rustc_hash::FxHashMap;
 use serde::{Deserialize, Serialize};
 use warren_model::name::{QueueName, VhostName};
 use warren_proto::machine::RestoreError;
+use warren_proto::record::SessionId;
 use warren_proto::{GroupId, NodeId, version};
 
 use super::bridge_leases::BridgeLease;
@@ -21,7 +22,7 @@ use super::policy::{Policy, SetPolicy};
 use super::refusal::{Reason, Refusal};
 use super::requests::AppliedRequests;
 use super::view::{Catalog, VhostContents};
-use super::{Effect, codec};
+use super::{Effect, TrackedConnection, codec};
 
 /// The size limit for a chunk that has more than one row.
 const CHUNK_LEN_MAX: usize = 1 << 20;
@@ -83,6 +84,7 @@ enum Row {
     /// With its [number](super::Binding::number).
     Binding(Bind, u64),
     Filters(ChangeFilters),
+    Connection(SessionId, TrackedConnection),
     /// The last row, with the number of rows before it, so that missing ones are noticed.
     End(u64),
 }
@@ -175,6 +177,9 @@ pub(super) fn write(catalog: &Catalog) -> Vec<Bytes> {
     }
     for (group, filters) in &catalog.filters {
         filters.to_changes(*group).for_each(|change| out.push(Row::Filters(change)));
+    }
+    for (session, connection) in &catalog.connections {
+        out.push(Row::Connection(*session, TrackedConnection::clone(connection)));
     }
     out.push(Row::End(out.rows));
     out.chunks.push(out.chunk.into());
@@ -375,6 +380,7 @@ fn read_row(catalog: &mut Catalog, row: Row) -> Result<(), Error> {
         }
         Row::Binding(bind, number) => edit.add_binding(bind, number),
         Row::Filters(change) => edit.change_filters(change),
+        Row::Connection(session, connection) => drop(edit.catalog.connections.insert(session, Arc::new(connection))),
     }
     Ok(())
 }

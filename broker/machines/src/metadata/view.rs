@@ -29,7 +29,7 @@ use super::permission::{Permission, TopicPermissions};
 use super::policy::{EffectivePolicies, Policy};
 use super::refusal::Refusal;
 use super::requests::Requests;
-use super::{BridgeLease, Effect, Parameter};
+use super::{BridgeLease, Effect, Parameter, TrackedConnection};
 use crate::auth::LoginAttempt;
 
 /// Why a message cannot be routed.
@@ -201,6 +201,7 @@ pub struct Catalog {
     /// The runtime parameters, by vhost, component and name; global parameters have neither vhost nor component.
     pub(super) parameters: OrdMap<(VhostName, String, String), Arc<Parameter>>,
     pub(super) bridge_leases: OrdMap<u64, BridgeLease>,
+    pub(super) connections: OrdMap<SessionId, Arc<TrackedConnection>>,
     pub(super) vhosts: OrdMap<VhostName, VhostContents>,
     pub(super) groups: OrdMap<GroupId, Arc<Queue>>,
     /// The filters of each inbox and store.

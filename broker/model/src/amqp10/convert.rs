@@ -182,6 +182,19 @@ pub fn put_table(out: &mut Writer<'_>, table: &Table) {
     put_map(out, entries(table), Value::String, NESTING_MAX);
 }
 
+/// A message that has only annotations, a creation time in milliseconds since 1970, and an empty body.
+pub fn annotated_message(annotations: &Table, created_ms: u64) -> BytesMut {
+    let mut message = BytesMut::new();
+    let out = &mut Writer::new(&mut message);
+    put_map(out.described(MESSAGE_ANNOTATIONS), entries(annotations), Value::Symbol, NESTING_MAX);
+    out.described(PROPERTIES).list(|list| {
+        (0..Property::CreationTime as usize).for_each(|_| list.put(Value::Null));
+        list.put(Value::Timestamp(created_ms.cast_signed()));
+    });
+    start_data(&mut message, 0);
+    message
+}
+
 fn entries(table: &Table) -> impl Iterator<Item = (&str, &Field)> {
     table.iter().map(|(name, field)| (name.as_str(), field))
 }

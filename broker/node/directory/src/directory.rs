@@ -31,6 +31,7 @@ use warren_proto::record::{Events, SessionId};
 
 use crate::budget::NodeMemory;
 use crate::direct_reply::{AcceptedReply, Registry};
+use crate::events;
 use crate::mailbox::{Mailbox, MailboxRef, Refused};
 use crate::metrics::METRICS;
 use crate::statistics::Statistics;
@@ -154,6 +155,7 @@ pub struct Directory {
     skewed: RwLock<BTreeSet<NodeId>>,
     replies: Arc<Registry>,
     statistics: Arc<Statistics>,
+    events: events::Events,
     previews: NodeMemory,
     bounds: Bounds,
 }
@@ -193,6 +195,7 @@ impl Directory {
         Self {
             node: node_incarnation.node,
             incarnation: node_incarnation.incarnation,
+            events: events::Events::new(view.clone(), events::Settings::default()),
             view,
             transport,
             next_session: AtomicU64::new(1),
@@ -326,6 +329,15 @@ impl Directory {
         let ended = self.ended.read().unwrap_or_else(PoisonError::into_inner);
         let latest = |(node, ended): (&NodeId, &Ended)| (*node, ended.replaced.max(ended.concluded));
         ended.iter().map(latest).collect()
+    }
+
+    /// The same directory, whose events go where these settings say.
+    pub fn with_events(self, settings: events::Settings) -> Self {
+        Self { events: events::Events::new(self.view.clone(), settings), ..self }
+    }
+
+    pub fn events(&self) -> &events::Events {
+        &self.events
     }
 
     /// Whether the session counts as ended because its node went down. Nothing would clean up state that is

@@ -1,5 +1,5 @@
 //! What all actors of a node share: each other's mailboxes, who leads which queue, the metadata, the clock, budgets,
-//! alarms and statistics.
+//! alarms, events and statistics.
 //!
 //! The crates of a node know nothing of raft-rs, RocksDB or tonic: groups, logs and peer links are `warren_cluster`'s. Nor
 //! do they know a client protocol, the configuration file, the HTTP API or operators' commands.
@@ -11,6 +11,7 @@ pub mod contain;
 pub mod copies;
 pub mod direct_reply;
 pub mod directory;
+pub mod events;
 pub mod fairness;
 pub mod fatal;
 pub mod files;

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use tokio::sync::oneshot;
 use warren_cluster::GroupId;
 use warren_machines::metadata::{Change, NodeIncarnation, Outcome, Request, View};
-use warren_model::name::{QueueName, VhostName};
+use warren_model::name::{QueueName, UserName, VhostName};
 
 use crate::mailbox::{Mailbox, MailboxRef};
 
@@ -37,6 +37,8 @@ pub struct Submit {
     pub is_topology: bool,
     /// Requests with the same key share one change while that is on its way.
     pub shared: Option<Shared>,
+    /// Who has asked for the change, as its events say. `None`: the broker.
+    pub user: Option<UserName>,
 }
 
 /// The declarations that each client of a protocol asks for until they are made, so that a fleet would repeat them for every device.
@@ -56,6 +58,7 @@ pub struct MetadataClient {
     /// When the replica last had a leader and was not waiting in vain for a change, by [`crate::clock::now_ms`].
     advanced_ms: Arc<AtomicU64>,
     leads: Arc<AtomicBool>,
+    user: Option<UserName>,
 }
 
 impl MetadataClient {
@@ -68,7 +71,13 @@ impl MetadataClient {
             next: Arc::new(AtomicU64::new(1)),
             advanced_ms: Arc::default(),
             leads: Arc::default(),
+            user: None,
         }
+    }
+
+    /// A handle whose changes are attributed to this user in events. An empty name stands for the broker.
+    pub fn on_behalf_of(&self, user: &str) -> Self {
+        Self { user: (!user.is_empty()).then(|| user.into()), ..self.clone() }
     }
 
     /// This node's view of the metadata.
@@ -141,6 +150,7 @@ impl MetadataClient {
             answer: Some(answer),
             is_topology: change.is_topology(),
             shared,
+            user: self.user.clone(),
         });
         outcome
     }
@@ -151,7 +161,7 @@ impl MetadataClient {
         let (answer, outcome) = oneshot::channel();
         let (request, answer) = (self.request(), Some(answer));
         // The mailbox bound can be ignored: each channel waits for its answer.
-        self.actor.force_send(Submit { request, command: None, answer, is_topology: true, shared: None });
+        self.actor.force_send(Submit { request, command: None, answer, is_topology: true, shared: None, user: None });
         outcome
     }
 
@@ -166,6 +176,7 @@ impl MetadataClient {
             answer: None,
             is_topology: change.is_topology(),
             shared: None,
+            user: self.user.clone(),
         });
     }
 

@@ -3,7 +3,7 @@
 
 use std::sync::LazyLock;
 
-use prometheus::{CounterVec, IntCounter, IntGauge, IntGaugeVec, Opts, TextEncoder};
+use prometheus::{CounterVec, IntCounter, IntCounterVec, IntGauge, IntGaugeVec, Opts, TextEncoder};
 use warren_cluster::metrics::{Times, register};
 
 pub static METRICS: LazyLock<Metrics> = LazyLock::new(Metrics::new);
@@ -30,6 +30,10 @@ pub struct Metrics {
     pub awake_replicas: IntGauge,
     pub wake_ups: IntCounter,
     pub sweep_backlog: IntGaugeVec,
+    pub published_events: IntCounter,
+    pub dropped_events: IntCounterVec,
+    pub(crate) event_backlog: IntGauge,
+    pub tracked_connections: IntGauge,
 }
 
 impl Metrics {
@@ -88,6 +92,19 @@ impl Metrics {
             awake_replicas: register(IntGauge::new("warren_awake_replicas", "Those of them that are not dormant")),
             wake_ups: counter("warren_replica_wake_ups_total", "Times that a replica has got an actor"),
             sweep_backlog: gauges("warren_sweep_backlog", "Replicas that the sweep has yet to reach", "step"),
+            published_events: counter("warren_events_published_total", "Events that their queues have confirmed"),
+            dropped_events: register(IntCounterVec::new(
+                Opts::new(
+                    "warren_events_dropped_total",
+                    "Events that may be missing in a queue that is bound for them",
+                ),
+                &["reason"],
+            )),
+            event_backlog: register(IntGauge::new("warren_event_backlog_bytes", "Events that wait to be published")),
+            tracked_connections: register(IntGauge::new(
+                "warren_tracked_connections",
+                "The cluster's connections whose end is reported even if their node dies",
+            )),
         }
     }
 }

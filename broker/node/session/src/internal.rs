@@ -8,7 +8,7 @@
 //! The owner starts a request in the [`State`] and waits there for the result. The [`task`] does the IO. It outlives the
 //! owner, so the session ends in order even if an HTTP client disconnects.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
@@ -38,7 +38,8 @@ const REPLY_TIMEOUT: Duration = Duration::from_secs(35);
 /// A session with one channel, with confirms. Dropping it ends the session.
 pub struct Client {
     handle: Rc<Handle>,
-    alarms: Arc<Alarms>,
+    /// `None` if alarms do not block it.
+    alarms: Option<Arc<Alarms>>,
     _permit: Option<OwnedSemaphorePermit>,
 }
 
@@ -102,14 +103,24 @@ impl Client {
         permit: Option<OwnedSemaphorePermit>,
     ) -> Result<Self, Refusal> {
         shared.metadata.catch_up().await;
-        let client =
-            Self { handle: Handle::start(shared, user, peer), alarms: Arc::clone(&shared.alarms), _permit: permit };
-        client.update(|state| {
+        let alarms = Some(Arc::clone(&shared.alarms));
+        Self { handle: Handle::start(shared, user, peer), alarms, _permit: permit }.enter(vhost, false).await
+    }
+
+    /// Opens the session that publishes the node's events. Its owner decides what may be published during an alarm.
+    pub async fn open_for_events(shared: &Arc<Shared>, vhost: &str) -> Result<Self, Refusal> {
+        let handle = Handle::start(shared, Arc::new(Principal::broker()), Ipv4Addr::LOCALHOST.into());
+        Self { handle, alarms: None, _permit: None }.enter(vhost, true).await
+    }
+
+    async fn enter(self, vhost: &str, is_event_source: bool) -> Result<Self, Refusal> {
+        self.update(|state| {
+            state.session.is_event_source = is_event_source;
             state.session.open(vhost);
             Ok(())
         })?;
-        client.wait(State::take_reply).await??;
-        Ok(client)
+        self.wait(State::take_reply).await??;
+        Ok(self)
     }
 
     /// Makes a request to the session and waits for its answer.
@@ -159,18 +170,18 @@ impl Client {
             if state.announce(size) {
                 self.handle.wake_task.notify_one();
             }
-            state.has_room() && !self.alarms.active().is_any()
+            state.has_room() && self.alarm().is_none()
         })
     }
 
     async fn wait_for_room(&self, size: usize) -> Result<(), Refusal> {
         self.has_room(size)?;
-        self.wait(|state| (state.has_room() && !self.alarms.active().is_any()).then_some(())).await
+        self.wait(|state| (state.has_room() && self.alarm().is_none()).then_some(())).await
     }
 
     /// The alarm that blocks publishers, if there is one.
     pub fn alarm(&self) -> Option<&'static str> {
-        let active = self.alarms.active();
+        let active = self.alarms.as_ref()?.active();
         active.is_any().then(|| active.reason())
     }
 

@@ -71,6 +71,7 @@ pub use self::unacked::Tags;
 pub use self::undecided::decided;
 
 mod access;
+mod activity;
 mod back_pressure;
 mod calls;
 pub mod catch_up;
@@ -219,6 +220,10 @@ pub struct Session {
     work: u32,
     /// The firehose is on for the virtual host, see [`trace`]. Read once per turn.
     is_traced: bool,
+    /// What has happened in this turn, if the node publishes events.
+    activity: Vec<activity::Activity>,
+    /// The session publishes the node's events: to an internal exchange, also during alarms, and without statistics.
+    pub(crate) is_event_source: bool,
     /// Counters for the node's statistics.
     tally: SessionTally,
     /// Large messages that were not yet sent to all their queues.
@@ -286,6 +291,8 @@ impl Session {
             owns_exclusive: false,
             work: 0,
             is_traced: false,
+            activity: Vec::new(),
+            is_event_source: false,
             tally: SessionTally::default(),
             deferred: deferred::Deferred::default(),
             history_reads: HistoryReads::default(),

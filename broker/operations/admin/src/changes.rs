@@ -9,12 +9,13 @@ use warren_proto::record::Command;
 
 use super::local::Replica;
 use super::one_shot::ask_queue;
-use super::{Admin, Failure, Rows};
+use super::{Admin, Failure, Rows, author};
 
 impl Admin {
     /// Submits a change to the metadata.
     pub fn submit(&self, change: Change) -> BoxFuture<'_, Rows> {
-        Box::pin(self.metadata.submit(change).map(|outcome| match outcome {
+        let outcome = async { self.metadata.on_behalf_of(&author()).submit(change).await };
+        Box::pin(outcome.map(|outcome| match outcome {
             Ok(Outcome::Done | Outcome::Queue(_)) => Ok(Vec::new()),
             Ok(Outcome::Refused(refusal)) => Err(match refusal {
                 Refusal::NoUser(user) => Failure::new(Cause::NoUser, format!("User \"{user}\" does not exist")),
@@ -64,7 +65,8 @@ impl Admin {
     /// The row has the number of ready messages that were deleted with the queue.
     pub(super) async fn delete_queue(&self, request: &Request) -> Rows {
         let (vhost, name) = (request.name("vhost"), request.name("queue"));
-        let delete = queue::Delete { if_unused: request.is_set("if_unused"), if_empty: request.is_set("if_empty") };
+        let [if_unused, if_empty] = ["if_unused", "if_empty"].map(|flag| request.is_set(flag));
+        let delete = queue::Delete { if_unused, if_empty, user: author().to_string() };
         // Scripts expect a usage error for an unknown queue.
         let queue = self.hidden_named(vhost, name).map_or_else(|| self.queue(vhost, name, Cause::Usage), Ok)?;
         let catalog = self.view.catalog();

@@ -170,8 +170,9 @@ impl Admin {
 
     /// Submits independent changes concurrently.
     async fn make(&self, changes: &[PlannedChange]) -> Result<(), Failure> {
+        let metadata = self.metadata.on_behalf_of(&crate::author());
         for changes in changes.chunks(CONCURRENT_CHANGES_MAX) {
-            let asked = changes.iter().map(|planned| self.metadata.submit(planned.change.clone()));
+            let asked = changes.iter().map(|planned| metadata.submit(planned.change.clone()));
             for (planned, outcome) in changes.iter().zip(join_all(asked).await) {
                 match outcome {
                     Ok(Outcome::Done | Outcome::Queue(_)) => {}

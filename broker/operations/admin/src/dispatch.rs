@@ -13,7 +13,10 @@ use warren_machines::metadata::{Change, GROUP};
 
 use super::browse::Projection;
 use super::local::Question;
-use super::{Admin, Failure, Rows, checks, diagnostics, json, log_line, node, redundancy};
+use super::{Admin, Failure, Rows, checks, diagnostics, json, log_line, node, on_behalf_of, redundancy};
+
+/// The user whom events name for the command-line tools, as in RabbitMQ.
+const TOOL_USER: &str = "rmq-cli";
 
 /// A handler at work. It is boxed, because every caller of an `async fn` compiles that function again.
 type Handling<'a> = BoxFuture<'a, Rows>;
@@ -228,7 +231,8 @@ impl AdminHandler for Admin {
         // A call can be large, so it is decoded before it reaches the metadata's thread.
         let request = Request::decode(&call);
         self.arbiter.spawn(async move {
-            let performed = contain_future(async { admin.answer_tool(request?, &mut tool).await }).await;
+            let answer = async { admin.answer_tool(request?, &mut tool).await };
+            let performed = contain_future(on_behalf_of(TOOL_USER.into(), answer)).await;
             let rows = performed.unwrap_or_else(|panic| {
                 tracing::error!(%panic, "an operator's request has crashed");
                 Err(Failure::new(Cause::Failed, format!("the request has crashed: {panic}")))

@@ -1,16 +1,16 @@
-//! Recent cluster events: nodes going down and up, alarms, redundancy, leader changes, policy changes.
+//! The events of nodes, alarms, redundancy, leaders and bridges, and the console's list of events.
 //!
-//! Once a second, each node compares its view of the cluster with the previous one and records the differences. So no
-//! other component has to report events, and each node has the full history except for its own downtime. A query merges
-//! the histories of all nodes.
+//! Once a second, each node compares its view of the cluster with the previous one and reports the differences. So each node
+//! has the full history except for its own downtime. A query merges the histories of all nodes.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use serde_json::{Value, json};
 use warren_admin_api::EventRow;
 use warren_cluster::{GroupId, NodeId};
-use warren_directory::clock;
+use warren_directory::events::{Summary, fields};
 use warren_directory::statistics::Spans;
 use warren_machines::metadata::Catalog;
 
@@ -18,138 +18,130 @@ use super::local::Question;
 use super::redundancy::Warnings;
 use super::{Admin, Rows, json};
 
+mod message;
+mod publisher;
+
 const INTERVAL: Duration = Duration::from_secs(1);
-/// Maximum number of events that a node keeps.
-const KEPT_MAX: usize = 500;
 /// Equal events that different nodes record within this time count as one.
 const DUPLICATE_WINDOW_MS: u64 = 15_000;
 /// A queue counts as new for this many polls of the cluster's state. Its leader election is not reported meanwhile.
 const NEW_QUEUE_POLLS: usize = 10;
 /// Maximum number of queues that an event lists by name. Beyond that, it gives their count.
 const NAMED_MAX: usize = 3;
+/// The keys of a bridge's events: for its status and its removal, first for a shovel and then for a federation link.
+const BRIDGE_KEYS: [[&str; 2]; 2] =
+    [["shovel.worker.status", "shovel.worker.removed"], ["federation.link.status", "federation.link.removed"]];
+/// The fields of a bridge's row that its events have.
+const BRIDGE_FIELDS: [&str; 12] = [
+    "vhost",
+    "name",
+    "status",
+    "reason",
+    "id",
+    "type",
+    "upstream",
+    "uri",
+    "exchange",
+    "upstream_exchange",
+    "queue",
+    "upstream_queue",
+];
 
-/// This node's event history.
-#[derive(Debug, Default)]
-pub(super) struct Events(Mutex<VecDeque<EventRow>>);
-
-impl Events {
-    fn note(&self, kind: &str, text: String) {
-        let mut events = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if events.len() == KEPT_MAX {
-            events.pop_front();
-        }
-        events.push_back(EventRow { at: clock::wall_ms(), kind: kind.to_owned(), text });
-    }
-
-    pub(super) fn rows(&self) -> Vec<String> {
-        let events = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        events.iter().map(json).collect()
-    }
+/// An event that this module has noticed.
+#[derive(Debug, PartialEq)]
+struct Happening {
+    /// For the console.
+    kind: &'static str,
+    text: String,
+    /// For the event exchange.
+    key: String,
+    fields: Value,
+    /// The node that publishes it; `None`: any one.
+    publisher: Option<String>,
 }
 
-/// The parts of the metadata whose changes are reported as events.
-#[derive(Clone, Debug, Default, PartialEq)]
-struct Declared {
-    /// The format version; 0 if the metadata have none yet.
-    version: u16,
-    members: BTreeSet<String>,
-    draining: BTreeSet<String>,
-    vhosts: BTreeSet<String>,
-    users: BTreeSet<String>,
-    /// Each policy's definition, by its display name.
-    policies: BTreeMap<String, String>,
+impl Happening {
+    /// One that RabbitMQ has no key for.
+    fn own(kind: &'static str, text: String) -> Self {
+        Self { kind, key: format!("warren.{kind}"), fields: json!({"text": text}), text, publisher: None }
+    }
 }
 
 /// A node's view of the cluster at one moment.
 #[derive(Clone, Debug, Default)]
 struct Observation {
     running: BTreeSet<String>,
-    alarms: BTreeSet<String>,
-    declared: Arc<Declared>,
+    members: BTreeSet<String>,
+    draining: BTreeSet<String>,
+    memory_alarms: BTreeSet<String>,
+    disk_alarms: BTreeSet<String>,
+    /// The format version; 0 if the metadata have none yet.
+    version: u16,
 }
 
-fn declared(catalog: &Catalog) -> Declared {
-    let version = if catalog.is_bootstrapped() { catalog.version() } else { 0 };
-    let mut seen = Declared { version, ..Declared::default() };
-    for (_, node) in catalog.nodes() {
-        seen.members.insert(node.name.clone());
-        if node.draining {
-            seen.draining.insert(node.name.clone());
-        }
-    }
-    for vhost in catalog.vhosts() {
-        seen.vhosts.insert(vhost.name.to_string());
-        for is_operator_policy in [false, true] {
-            let kind = if is_operator_policy { "Operator policy" } else { "Policy" };
-            for policy in catalog.policies(&vhost.name, is_operator_policy) {
-                let name = format!("{kind} '{}' in virtual host '{}'", policy.set.name, vhost.name);
-                seen.policies.insert(name, format!("{:?}", policy.set));
-            }
-        }
-    }
-    seen.users.extend(catalog.users().map(|user| user.name.to_string()));
-    seen
-}
+/// The console's kind, the routing key, and the text, in which `{}` stands for the node.
+type Template = [&'static str; 3];
 
-/// The kind and text of an event for each difference between `before` and `now`.
-fn differences(before: &Observation, now: &Observation) -> Vec<(&'static str, String)> {
+fn differences(before: &Observation, now: &Observation) -> Vec<Happening> {
     let mut events = Vec::new();
-    let mut changed = |old: &BTreeSet<String>, new: &BTreeSet<String>, came: Text, went: Text| {
-        let gone = old.difference(new).map(|name| (went.0, went.1.replace("{}", name)));
-        let added = new.difference(old).map(|name| (came.0, came.1.replace("{}", name)));
-        events.extend(gone.chain(added));
-    };
-    changed(
-        &before.running,
-        &now.running,
-        ("node_up", "Node {} is up"),
-        ("node_down", "Node {} is down or cannot be reached"),
-    );
-    changed(
-        &before.alarms,
-        &now.alarms,
-        ("alarm", "Alarm: {}. Publishers are blocked"),
-        ("alarm_end", "Alarm cleared (was: {})"),
-    );
-    let (old, new) = (&before.declared, &now.declared);
-    if old != new {
-        changed(
-            &old.members,
-            &new.members,
-            ("member", "Node {} has joined the cluster"),
-            ("member", "Node {} has left the cluster"),
-        );
-        changed(
-            &old.draining,
-            &new.draining,
-            ("drain", "Node {} is drained for maintenance"),
-            ("revive", "Node {} takes part again"),
-        );
-        changed(
-            &old.vhosts,
-            &new.vhosts,
-            ("vhost", "Virtual host '{}' was created"),
-            ("vhost", "Virtual host '{}' was deleted"),
-        );
-        changed(&old.users, &new.users, ("user", "User '{}' was created"), ("user", "User '{}' was deleted"));
-        let names = |policies: &BTreeMap<String, String>| policies.keys().cloned().collect();
-        changed(&names(&old.policies), &names(&new.policies), ("policy", "{} was set"), ("policy", "{} was deleted"));
-        if (1..new.version).contains(&old.version) {
-            events.push((
-                "formats",
-                format!("Formats of version {} were enabled: older releases cannot run", new.version),
-            ));
+    // A node that is concerned by an alarm or a drain publishes it, because it cannot miss it.
+    let mut compare = |of: fn(&Observation) -> &BTreeSet<String>, source: Option<&str>, [came, went]: [Template; 2]| {
+        let gone = of(before).difference(of(now)).map(|node| (node, went));
+        for (node, [kind, key, text]) in gone.chain(of(now).difference(of(before)).map(|node| (node, came))) {
+            let (text, fields) = (text.replace("{}", node), json!({"node": node, "source": source}));
+            let publisher = (!key.starts_with("node.")).then(|| node.clone());
+            events.push(Happening { kind, text, key: key.to_owned(), fields, publisher });
         }
-        let is_changed =
-            |(name, version): &(&String, &String)| old.policies.get(*name).is_some_and(|old| old != *version);
-        let policies = new.policies.iter().filter(is_changed);
-        events.extend(policies.map(|(name, _)| ("policy", format!("{name} was changed"))));
+    };
+    compare(
+        |seen| &seen.running,
+        None,
+        [["node_up", "node.up", "Node {} is up"], ["node_down", "node.down", "Node {} is down or cannot be reached"]],
+    );
+    compare(
+        |seen| &seen.memory_alarms,
+        Some("memory"),
+        [
+            ["alarm", "alarm.set", "Alarm: node {} is short of memory. Publishers are blocked"],
+            ["alarm_end", "alarm.cleared", "Alarm cleared (was: node {} is short of memory)"],
+        ],
+    );
+    compare(
+        |seen| &seen.disk_alarms,
+        Some("disk"),
+        [
+            ["alarm", "alarm.set", "Alarm: node {} is short of free disk space. Publishers are blocked"],
+            ["alarm_end", "alarm.cleared", "Alarm cleared (was: node {} is short of free disk space)"],
+        ],
+    );
+    compare(
+        |seen| &seen.members,
+        None,
+        [
+            ["member", "node.added", "Node {} has joined the cluster"],
+            ["member", "node.deleted", "Node {} has left the cluster"],
+        ],
+    );
+    compare(
+        |seen| &seen.draining,
+        None,
+        [
+            ["drain", "maintenance.draining", "Node {} is drained for maintenance"],
+            ["revive", "maintenance.revived", "Node {} takes part again"],
+        ],
+    );
+    if (1..now.version).contains(&before.version) {
+        let text = format!("Formats of version {} were enabled: older releases cannot run", now.version);
+        events.push(Happening::own("formats", text));
     }
     events
 }
 
-/// An event kind and its text template, in which `{}` stands for the name.
-type Text = (&'static str, &'static str);
+/// The node that publishes what all nodes notice: the first of those that ran at both times, if they are a majority.
+fn spokesman<'a>(before: &'a Observation, now: &'a Observation) -> Option<&'a String> {
+    let mut witnesses = before.running.intersection(&now.running);
+    (2 * witnesses.clone().count() > now.members.len().min(before.members.len())).then(|| witnesses.next())?
+}
 
 fn took_over(node: &str, mut queues: Vec<String>) -> Option<String> {
     queues.sort();
@@ -180,41 +172,47 @@ fn merge(histories: Vec<(NodeId, Vec<EventRow>)>) -> Vec<EventRow> {
 }
 
 impl Admin {
-    fn observe(&self, declared: Arc<Declared>) -> Observation {
-        let mut alarms = BTreeSet::new();
-        for (node, active) in self.alarms.nodes() {
-            let name = self.name_of(node);
-            for (is_active, what) in [(active.memory, "memory"), (active.disk, "free disk space")] {
-                if is_active {
-                    alarms.insert(format!("node {name} is short of {what}"));
-                }
-            }
+    fn observe(&self, catalog: &Catalog) -> Observation {
+        let version = if catalog.is_bootstrapped() { catalog.version() } else { 0 };
+        let mut seen = Observation { running: self.running().into_iter().collect(), version, ..Default::default() };
+        for (_, node) in catalog.nodes() {
+            seen.members.insert(node.name.clone());
+            seen.draining.extend(node.draining.then(|| node.name.clone()));
         }
-        Observation { running: self.running().into_iter().collect(), alarms, declared }
+        for (node, active) in self.alarms.nodes() {
+            seen.memory_alarms.extend(active.memory.then(|| self.name_of(node)));
+            seen.disk_alarms.extend(active.disk.then(|| self.name_of(node)));
+        }
+        seen
     }
 
-    /// Records events, and chooses stand-ins, for as long as the node runs.
+    /// `speaks`: whether this node publishes it, unless the event names its publisher.
+    fn report_event(&self, event: Happening, speaks: bool) {
+        let events = self.directory.events();
+        events.summarize(event.kind, event.text);
+        if event.publisher.map_or(speaks, |node| node == self.info.name) {
+            events.publish(&event.key, || fields(event.fields));
+        }
+    }
+
+    /// Reports events, and chooses stand-ins, for as long as the node runs.
     pub async fn watch_events(self) {
         let mut catalog = self.view.catalog();
-        let mut seen = self.observe(Arc::new(declared(&catalog)));
-        let mut warnings = Warnings::default();
+        let (mut seen, mut warnings, mut bridges) = (self.observe(&catalog), Warnings::default(), BTreeMap::new());
         self.directory.statistics().take_queue_changes();
         // The metadata at the latest polls, oldest first.
         let mut catalogs: VecDeque<Arc<Catalog>> = VecDeque::new();
         loop {
             tokio::time::sleep(INTERVAL).await;
             let current = self.view.catalog();
-            let declared = match Arc::ptr_eq(&catalog, &current) {
-                true => seen.declared.clone(),
-                false => Arc::new(declared(&current)),
-            };
-            let now = self.observe(declared);
-            for (kind, text) in differences(&seen, &now) {
-                self.events.note(kind, text);
+            let now = self.observe(&current);
+            let speaks = spokesman(&seen, &now) == Some(&self.info.name);
+            for event in differences(&seen, &now) {
+                self.report_event(event, speaks);
             }
             for (kind, text) in warnings.poll(&self.redundancy(), &self.names_of(self.running_ids())) {
                 tracing::warn!("{text}");
-                self.events.note(kind, text);
+                self.report_event(Happening::own(kind, text), speaks);
             }
             let changes = self.directory.statistics().take_queue_changes();
             // A new queue's first election, which may take some seconds, is not reported.
@@ -222,9 +220,10 @@ impl Admin {
             let taken = changes.taken_over.iter().filter_map(|group| settled.queue_by_group(*group));
             let taken = taken.map(|queue| queue.resource().to_string()).collect();
             if let Some(text) = took_over(&self.info.name, taken) {
-                self.events.note("leader", text);
+                self.report_event(Happening::own("leader", text), true);
             }
             self.note_lost_consumers(&changes.abandoned, &current);
+            bridges = self.report_bridges(bridges, &current);
             if catalogs.len() == NEW_QUEUE_POLLS {
                 catalogs.pop_front();
             }
@@ -232,6 +231,46 @@ impl Admin {
             seen = now;
             self.choose_stand_ins().await;
         }
+    }
+
+    /// Publishes how this node's bridges differ from `before`, and returns them: each by its key, with the keys and the fields
+    /// of its events.
+    fn report_bridges(
+        &self,
+        mut before: BTreeMap<String, ([&'static str; 2], Value)>,
+        catalog: &Catalog,
+    ) -> BTreeMap<String, ([&'static str; 2], Value)> {
+        let (events, mut now) = (self.directory.events(), BTreeMap::new());
+        if !BRIDGE_KEYS.as_flattened().iter().any(|key| events.wants(key)) {
+            return now;
+        }
+        for listed in self.list_own_bridges() {
+            let (keys, mut row) = (BRIDGE_KEYS[usize::from(!listed.is_shovel())], listed.row());
+            row["status"] = listed.state().into();
+            let mut own: Value = BRIDGE_FIELDS.iter().map(|field| (*field, row[field].take())).collect();
+            if !listed.is_shovel() {
+                own["error"] = own["reason"].take();
+            }
+            if before.remove(&listed.bridge.key).is_none_or(|(_, known)| known != own) {
+                events.publish(keys[0], || fields(own.clone()));
+            }
+            now.insert(listed.bridge.key, (keys, own));
+        }
+        if !before.is_empty() {
+            // Another node runs these now.
+            warren_bridge::definition::bridges(catalog).iter().for_each(|bridge| drop(before.remove(&bridge.key)));
+        }
+        for ([_, key], mut own) in before.into_values() {
+            ["status", "reason", "error"].iter().for_each(|field| own[field] = Value::Null);
+            events.publish(key, || fields(own));
+        }
+        now
+    }
+
+    /// The answer to [`Question::Events`].
+    pub(super) fn own_events(&self) -> Vec<String> {
+        let row = |Summary { at_ms, kind, text }| json(&EventRow { at: at_ms, kind: kind.to_owned(), text });
+        self.directory.events().history().into_iter().map(row).collect()
     }
 
     /// Records that these queues have lost their last consumer. Empty queues are left out: clients leave them routinely.
@@ -247,7 +286,7 @@ impl Admin {
             0 => format!("The last consumer has left {}", first.resource()),
             more => format!("The last consumer has left {} and {more} more", first.resource()),
         };
-        self.events.note("consumers_lost", text);
+        self.report_event(Happening::own("consumers_lost", text), true);
     }
 
     pub(super) async fn list_events(&self) -> Rows {
@@ -262,49 +301,35 @@ impl Admin {
 mod tests {
     use super::*;
 
-    fn names(names: &[&str]) -> BTreeSet<String> {
-        names.iter().map(|name| (*name).to_owned()).collect()
-    }
-
-    fn policies(policies: &[(&str, &str)]) -> BTreeMap<String, String> {
-        let owned = |(name, text): &(&str, &str)| ((*name).to_owned(), (*text).to_owned());
-        policies.iter().map(owned).collect()
+    fn names(names: &str) -> BTreeSet<String> {
+        names.chars().map(String::from).collect()
     }
 
     #[test]
     fn differences_become_events() {
-        let before = Observation {
-            running: names(&["a", "b"]),
-            alarms: names(&["node a is short of memory"]),
-            declared: Arc::new(Declared {
-                policies: policies(&[("Policy 'p'", "1"), ("Policy 'q'", "1")]),
-                ..Declared::default()
-            }),
-        };
-        let now = Observation {
-            running: names(&["a", "c"]),
-            alarms: names(&[]),
-            declared: Arc::new(Declared {
-                draining: names(&["a"]),
-                policies: policies(&[("Policy 'p'", "2"), ("Policy 'r'", "3")]),
-                ..Declared::default()
-            }),
-        };
-        let events = differences(&before, &now);
-        let texts: Vec<&str> = events.iter().map(|(_, text)| text.as_str()).collect();
+        let before = Observation { running: names("ab"), memory_alarms: names("a"), ..Observation::default() };
+        let now = Observation { running: names("ac"), draining: names("a"), ..Observation::default() };
+        let told = |event: &Happening| format!("{} by {:?}: {}", event.key, event.publisher, event.text);
         assert_eq!(
-            texts,
+            Vec::from_iter(differences(&before, &now).iter().map(told)),
             [
-                "Node b is down or cannot be reached",
-                "Node c is up",
-                "Alarm cleared (was: node a is short of memory)",
-                "Node a is drained for maintenance",
-                "Policy 'q' was deleted",
-                "Policy 'r' was set",
-                "Policy 'p' was changed",
+                "node.down by None: Node b is down or cannot be reached",
+                "node.up by None: Node c is up",
+                "alarm.cleared by Some(\"a\"): Alarm cleared (was: node a is short of memory)",
+                "maintenance.draining by Some(\"a\"): Node a is drained for maintenance",
             ]
         );
         assert_eq!(differences(&now, &now), []);
+    }
+
+    #[test]
+    fn the_first_node_of_a_majority_speaks_for_all() {
+        let seen = |running| Observation { running: names(running), members: names("abc"), ..Observation::default() };
+        let check = |before, now, expected| assert_eq!(spokesman(&seen(before), &seen(now)).map(|it| &**it), expected);
+        check("abc", "bc", Some("b"));
+        check("bc", "abc", Some("b"));
+        check("abc", "a", None);
+        check("a", "abc", None);
     }
 
     #[test]

@@ -101,6 +101,18 @@ const EXTENSIONS_MAX: u32 = 4;
 tokio::task_local! {
     /// The nodes that have timed out during the current request.
     static TIMED_OUT: RefCell<BTreeSet<NodeId>>;
+    /// The user who has made the current request.
+    static AUTHOR: UserName;
+}
+
+/// Runs a request. The events of its changes name this user.
+pub async fn on_behalf_of<T>(user: UserName, request: impl Future<Output = T>) -> T {
+    AUTHOR.scope(user, request).await
+}
+
+/// The user who has made the current request; empty if the broker acts by itself.
+fn author() -> UserName {
+    AUTHOR.try_with(UserName::clone).unwrap_or_default()
 }
 
 /// Runs a request that may query all nodes several times. Once a node has timed out, the request's later queries do not
@@ -206,7 +218,8 @@ pub struct State {
     balancing: AtomicBool,
     last_connections: last_seen::LastSeen,
     last_channels: last_seen::LastSeen,
-    events: events::Events,
+    /// Whether events that have left the backlog are not confirmed yet.
+    is_publishing_events: AtomicBool,
     replays: replays::Replays,
     bridges: warren_bridge::Bridges,
     migrations: migration::Migrations,
@@ -271,7 +284,7 @@ impl Admin {
                 balancing: AtomicBool::new(false),
                 last_connections: last_seen::LastSeen::default(),
                 last_channels: last_seen::LastSeen::default(),
-                events: events::Events::default(),
+                is_publishing_events: AtomicBool::new(false),
                 replays: replays::Replays::default(),
                 bridges: warren_bridge::Bridges::default(),
                 scan_worker: browse::Worker::default(),

@@ -121,7 +121,7 @@ impl Admin {
                 self.logins.clear_cache();
                 Vec::new()
             }
-            Question::Events => self.events.rows(),
+            Question::Events => self.own_events(),
             Question::Warnings => {
                 vec![json(&serde_json::json!({"node": self.info.name, "warnings": log_line::warnings()}))]
             }

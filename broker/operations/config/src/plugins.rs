@@ -9,8 +9,10 @@ use warren_model::erlang;
 /// The name of the file that lists the enabled plugins.
 pub const FILE: &str = "enabled_plugins";
 
+pub(crate) const EVENT_EXCHANGE: &str = "rabbitmq_event_exchange";
+
 /// Name and description of each built-in plugin, sorted by name.
-pub const BUILT_IN: [(&str, &str); 32] = [
+pub const BUILT_IN: [(&str, &str); 33] = [
     ("rabbitmq_amqp1_0", "AMQP 1.0"),
     ("rabbitmq_auth_backend_cache", "A cache for login backends"),
     ("rabbitmq_auth_backend_http", "Logins through an HTTP service"),
@@ -19,6 +21,7 @@ pub const BUILT_IN: [(&str, &str); 32] = [
     ("rabbitmq_auth_mechanism_ssl", "Login by a client's certificate (EXTERNAL)"),
     ("rabbitmq_consistent_hash_exchange", "Exchanges of type x-consistent-hash"),
     ("rabbitmq_delayed_message_exchange", "Exchanges of type x-delayed-message"),
+    (EVENT_EXCHANGE, "The exchange amq.rabbitmq.event"),
     ("rabbitmq_exchange_federation", "Federated exchanges"),
     ("rabbitmq_federation", "Federation"),
     ("rabbitmq_federation_common", "Upstreams of federation"),
@@ -45,8 +48,9 @@ pub const BUILT_IN: [(&str, &str); 32] = [
     ("rabbitmq_web_stomp", "STOMP over WebSocket"),
 ];
 
-/// Plugins that open ports for clients, and so are off unless the operator enables them.
-pub const ON_REQUEST: [&str; 4] = ["rabbitmq_mqtt", "rabbitmq_stomp", "rabbitmq_web_mqtt", "rabbitmq_web_stomp"];
+/// Plugins that open ports or show clients each other's doings, and so are off unless the operator enables them.
+pub const ON_REQUEST: [&str; 5] =
+    [EVENT_EXCHANGE, "rabbitmq_mqtt", "rabbitmq_stomp", "rabbitmq_web_mqtt", "rabbitmq_web_stomp"];
 
 /// Plugins that RabbitMQ enables as dependencies of others, and marks as implicitly enabled.
 pub const IMPLICIT: [&str; 4] = [

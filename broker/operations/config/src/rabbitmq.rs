@@ -128,6 +128,9 @@ fn read_plugins(
             out.set_text(&format!("{section}.{option}"), "", &Place::Default);
         }
     }
+    if names.contains(plugins::EVENT_EXCHANGE) {
+        out.set_text("events.enabled", "true", &Place::Default);
+    }
     for name in names.iter().filter(|name| !plugins::is_built_in(name)) {
         out.error(format!("{place}: Warren has no plugin {name}, so what needs it will not work"));
         // This plugin restricts access without any key.

@@ -74,6 +74,7 @@ sections! {
         defaults: Defaults => Defaults::options(),
         queues: QueueRules => queue_rules(),
         interceptors: Interceptors => interceptors(),
+        events: Events => Events::options(),
         shovel: Shovel => Shovel::options(),
         bridge: Bridge => Bridge::options(),
         limits: Limits => Limits::options(),
@@ -330,6 +331,16 @@ sections! {
         users: Vec<Rule<defaults::User>> => Opt::new("NAME.KEY=VALUE,...", defaults::users).secret(),
     }
 
+    /// The event exchange, `amq.rabbitmq.event`.
+    pub struct Events {
+        /// Whether the node publishes events
+        enabled: bool => switch(),
+        /// The vhost of the event exchange; "": the default vhost
+        vhost: String => text("NAME").rabbitmq("event_exchange.vhost", Same),
+        /// Whether events have AMQP 0-9-1 headers or AMQP 1.0 annotations
+        protocol: EventProtocol => one_of(EventProtocol::NAMES).rabbitmq("event_exchange.protocol", Same),
+    }
+
     pub struct Shovel {
         /// Whether shovels wait for missing queues instead of declaring them
         /// It is the default of a shovel's `src-predeclared` and `dest-predeclared`.
@@ -425,6 +436,18 @@ fn interceptors() -> Vec<Opt<Interceptors>> {
         /// Whether deliveries get their time of sending
         sent_time => switch(),
     })
+}
+
+/// The format of the event exchange's messages.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum EventProtocol {
+    #[default]
+    Amqp091,
+    Amqp10,
+}
+
+impl EventProtocol {
+    const NAMES: &[(&str, Self)] = &[("amqp_0_9_1", Self::Amqp091), ("amqp_1_0", Self::Amqp10)];
 }
 
 impl Limits {

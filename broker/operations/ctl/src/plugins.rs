@@ -176,7 +176,7 @@ fn changed(
         text.push_str("The ports of the HTTP API and the metrics open or close at the node's next start.\n");
     }
     if before.active().ne(next.active()) {
-        text.push_str("The ports of MQTT and STOMP open or close at the node's next start.\n");
+        text.push_str("MQTT, STOMP and the event exchange start or stop at the node's next start.\n");
     }
     if added.is_empty() && removed.is_empty() {
         text.push_str("Plugin configuration unchanged.\n");

@@ -58,7 +58,7 @@ async fn perform(api: Rc<Api>, request: Request) -> Rows {
         "replay_messages" => Box::pin(replay::begin(api.clone(), call)),
         other => return Err(Failure::new(Cause::Usage, format!("the node does not understand the call: {other}"))),
     };
-    match outage::run(api, handler).await {
+    match outage::run(api, name.into(), handler).await {
         Ok(answer) if answer.body.is_empty() => Ok(Vec::new()),
         Ok(answer) => Ok(vec![String::from_utf8_lossy(&answer.body).into_owned()]),
         Err(answer) => Err(answer.failure.map_or_else(Failure::unavailable, |failure| *failure)),

@@ -4,14 +4,15 @@
 use std::rc::Rc;
 
 use futures_util::future::LocalBoxFuture;
-use warren_admin::with_one_timeout;
+use warren_admin::{on_behalf_of, with_one_timeout};
+use warren_model::name::UserName;
 
 use super::Api;
 use super::response::{Handled, Response};
 
-/// Runs a handler. If it answers [`Response::unavailable`] while nodes are unreachable, the reason names them.
-pub async fn run(api: Rc<Api>, handler: LocalBoxFuture<'static, Handled>) -> Handled {
-    let reason = match with_one_timeout(handler).await {
+/// Runs a handler for this user. If it answers [`Response::unavailable`] while nodes are unreachable, the reason names them.
+pub async fn run(api: Rc<Api>, user: UserName, handler: LocalBoxFuture<'static, Handled>) -> Handled {
+    let reason = match on_behalf_of(user, with_one_timeout(handler)).await {
         Err(Response { failure: Some(failure), .. }) if failure.is_retryable() => failure.text,
         other => return other,
     };

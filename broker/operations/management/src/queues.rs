@@ -225,7 +225,7 @@ pub(super) async fn put(api: Rc<Api>, call: Call) -> Handled {
 pub(super) async fn delete(api: Rc<Api>, call: Call) -> Handled {
     let queue = known(&api.admin.catalog(), &call)?;
     call.check_body("delete")?;
-    let delete = Delete { if_unused: call.is_set("if-unused"), if_empty: call.is_set("if-empty") };
+    let delete = Delete { if_unused: call.is_set("if-unused"), if_empty: call.is_set("if-empty"), ..Delete::default() };
     api.ask(&call, session::Request::DeleteQueue(&queue.name, delete)).await?;
     Ok(Response::done())
 }

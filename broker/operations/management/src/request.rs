@@ -8,6 +8,7 @@ use std::net::IpAddr;
 use bytes::Bytes;
 use serde_json::Value;
 pub(super) use warren_admin_api::Fields;
+use warren_model::name::UserName;
 use warren_model::name::percent_decode;
 
 use super::body::ChunkSink;
@@ -35,6 +36,11 @@ pub struct Call {
 }
 
 impl Call {
+    /// The name of the authenticated user; empty on routes that need no credentials.
+    pub fn author(&self) -> UserName {
+        self.login.as_ref().map(|login| login.user.principal.name.clone()).unwrap_or_default()
+    }
+
     /// The path parameter `key`, or empty if the route has no such parameter.
     pub fn name(&self, key: &str) -> &str {
         let found = self.names.iter().find(|(name, _)| *name == key);

@@ -75,7 +75,7 @@ macro_rules! routes {
             summary: $summary,
             takes_large_bodies: routes!(@$size).0,
             is_heavy: routes!(@$size).1,
-            handler: |api, call| Box::pin($crate::outage::run(api.clone(), Box::pin($module::$handler(api, call $($(, $argument)*)?)))),
+            handler: |api, call| Box::pin($crate::outage::run(api.clone(), call.author(), Box::pin($module::$handler(api, call $($(, $argument)*)?)))),
         }),*]
     };
     (@small) => { (false, false) };

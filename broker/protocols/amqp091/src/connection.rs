@@ -144,6 +144,10 @@ impl Protocol for Connection {
         !self.resumable.is_empty() || self.can_start_waiting_request()
     }
 
+    fn has_channels(&self) -> bool {
+        true
+    }
+
     fn poll_ms(&self) -> Option<u64> {
         (self.requests.has_waiting() || self.pending_close.is_some()).then_some(TICK_MS)
     }

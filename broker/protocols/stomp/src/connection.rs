@@ -179,6 +179,10 @@ impl Protocol for Connection {
         !self.tasks.is_empty() || (owes_receipt && self.subscriptions.gauges().consumers == 0)
     }
 
+    fn has_channels(&self) -> bool {
+        true
+    }
+
     fn poll_ms(&self) -> Option<u64> {
         self.first_frames_ms
             .or_else(|| self.login_due_ms())?

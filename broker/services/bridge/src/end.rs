@@ -279,7 +279,7 @@ async fn call_session(client: &mut Client, method: &Method) -> Result<(ShortStr,
             Request::Bind { source: exchange, destination, key: routing_key, arguments, is_bound }
         }
         &Method::QueueDelete { ref queue, if_unused, if_empty, .. } => {
-            Request::DeleteQueue(queue, warren_proto::queue::Delete { if_unused, if_empty })
+            Request::DeleteQueue(queue, warren_proto::queue::Delete { if_unused, if_empty, ..Default::default() })
         }
         Method::ExchangeDeclare { exchange, passive: true, .. } => Request::InspectExchange(exchange),
         &Method::ExchangeDeclare { ref exchange, ref kind, durable, auto_delete, internal, ref arguments, .. } => {

@@ -116,7 +116,7 @@ impl World {
             Step::Purge => self.queue(session, Sent::Other(Command::Purge)),
             Step::Stat => self.queue(session, Sent::Other(Command::Stat)),
             &Step::Delete { if_unused, if_empty } => {
-                let delete = queue::Delete { if_unused, if_empty };
+                let delete = queue::Delete { if_unused, if_empty, ..Default::default() };
                 self.queue(session, Sent::Other(Command::Delete(delete)));
             }
             &Step::Credit { number, written } => {

@@ -415,7 +415,7 @@ fn push(batch: &mut BatchWriter, command: &str) {
         "stat" => batch.push(&Command::Stat),
         "delete" => {
             let (if_unused, if_empty) = (flag("if-unused"), flag("if-empty"));
-            batch.push(&Command::Delete(queue::Delete { if_unused, if_empty }));
+            batch.push(&Command::Delete(queue::Delete { if_unused, if_empty, ..Default::default() }));
         }
         "attach" => batch.push(&Command::Attach(queue::Attach {
             consumer: number(words[1]),

@@ -79,11 +79,16 @@ impl Registry {
         self.connections().is_empty()
     }
 
-    /// The state of every connection and its channels, ordered by session id.
-    pub async fn describe(&self) -> Vec<ConnectionInfo> {
+    /// The session ids of all connections, in order.
+    pub fn sessions(&self) -> Vec<u64> {
         let mut sessions: Vec<u64> = self.connections().keys().copied().collect();
         sessions.sort_unstable();
-        self.describe_some(sessions).await
+        sessions
+    }
+
+    /// The state of every connection and its channels, ordered by session id.
+    pub async fn describe(&self) -> Vec<ConnectionInfo> {
+        self.describe_some(self.sessions()).await
     }
 
     /// The state of those of these sessions' connections that exist.
@@ -108,8 +113,7 @@ impl Registry {
 
     /// Closes all connections, without waiting for their end.
     pub fn close_each(&self, reason: &str) {
-        let sessions = Vec::from_iter(self.connections().keys().copied());
-        for session in sessions {
+        for session in self.sessions() {
             self.close(session, reason);
         }
     }

@@ -57,6 +57,7 @@ impl Ending {
             None => REPEAT_MS.0,
         };
         self.0 = Some((step, now_ms, wait_ms));
+        let metadata = metadata.on_behalf_of(&machine.base().ended_by);
         match step {
             Step::EndMachine => return Some(system(&Command::Delete(Default::default()))),
             Step::SendReplies => tracing::debug!(queue = %queue.name, "a deletion waits for the last replies"),

@@ -24,6 +24,7 @@ use warren_cluster::transport::{Introduction, Membership, Peer, PeerState, Port}
 use warren_cluster::{GroupId, NodeId};
 use warren_directory::alarms::Alarms;
 use warren_directory::directory::{Deleted, Directory, Inbound, SessionEvent};
+use warren_directory::events::{Author, Changes};
 use warren_directory::metadata::{MetadataClient, Shared, Submit};
 use warren_machines::metadata::reconciler::{Reconciler, Rules};
 use warren_machines::metadata::{
@@ -211,6 +212,7 @@ struct Waiter {
     /// Empty if nobody waits for the outcome.
     answers: Vec<oneshot::Sender<Outcome>>,
     is_topology: bool,
+    author: Author,
     age: u32,
     /// The request's age when it was last sent to the leader.
     sent_at: Option<u32>,
@@ -244,6 +246,8 @@ pub struct MetadataReplica {
     /// The applied entries' decisions about queues. [`MetadataReplica::publish`] returns them after it has published
     /// the catalog that contains them.
     decisions: Vec<Decision>,
+    /// What the applied entries have changed, for its events.
+    changes: Changes,
     /// Queues that have had a forced recovery according to the applied entries.
     recovered_queues: Vec<GroupId>,
     /// Replies to requesters, which wait until every reachable node has applied what this one has published.
@@ -315,6 +319,7 @@ impl MetadataReplica {
             next_barrier: 1,
             published: 0,
             decisions: Vec::new(),
+            changes: Changes::default(),
             recovered_queues: Vec::new(),
             answers: Vec::new(),
             drains: Vec::new(),
@@ -422,6 +427,7 @@ impl MetadataReplica {
                 }
                 Output::Machine(effect) => {
                     applied = true;
+                    self.collect_for_events(&effect);
                     self.effect(effect, &mut rollout);
                 }
             }
@@ -446,7 +452,9 @@ impl MetadataReplica {
     pub fn publish(&mut self, applied: Unpublished) -> Vec<Decision> {
         let Unpublished { catalog, index, answers } = applied;
         self.use_version(catalog.version());
+        let before = self.setup.client.view().catalog();
         self.setup.client.view().publish(catalog);
+        self.changes.report(self.setup.directory.events(), &before);
         self.publish_membership();
         self.reach(index);
         if self.decisions.iter().any(|decision| matches!(decision, Decision::Joined)) {
@@ -480,10 +488,24 @@ impl MetadataReplica {
         self.wait_for_peers(others, false);
     }
 
+    /// A request's effects precede its answer.
+    fn collect_for_events(&mut self, effect: &Effect) {
+        let Effect::Answer { request, .. } = effect else {
+            return self.changes.add(self.setup.directory.events(), effect);
+        };
+        self.changes.attribute(match self.is_own(*request) {
+            true => Some(self.requests.get(&request.id).map_or(Author::Unknown, |waiter| waiter.author.clone())),
+            false => self.joined.then_some(Author::OtherNode),
+        });
+    }
+
+    fn is_own(&self, Request { node, incarnation, .. }: Request) -> bool {
+        NodeIncarnation { node, incarnation } == self.setup.announce.process
+    }
+
     /// Stops retrying a request and returns its waiter, if this incarnation made the request.
     fn take_waiter(&mut self, request: Request) -> Option<Waiter> {
-        let directory = &self.setup.directory;
-        if (request.node, request.incarnation) != (directory.node(), directory.incarnation()) {
+        if !self.is_own(request) {
             return None;
         }
         self.unanswered_ticks = 0;
@@ -548,6 +570,7 @@ impl MetadataReplica {
                     self.rejoin();
                 }
             }
+            Effect::SettingChanged(_) => {}
             Effect::VhostDeleted(name) => self.close_connections(&Deleted::Vhost(name)),
             Effect::UserDeleted(name) => self.close_connections(&Deleted::User(name)),
         }
@@ -780,7 +803,7 @@ impl MetadataReplica {
 
     /// Handles a change request from this node. [`MetadataReplica::drive`] must follow.
     pub fn submit(&mut self, message: Submit) {
-        let Submit { request: Request { id, .. }, command, answer, is_topology, shared } = message;
+        let Submit { request: Request { id, .. }, command, answer, is_topology, shared, user } = message;
         let Some(command) = command else { return answer.into_iter().for_each(|answer| self.put_in_force(answer)) };
         if let Some(first) = shared.as_ref().and_then(|key| self.requests.get_mut(self.shared.get(key)?)) {
             return first.answers.extend(answer);
@@ -790,7 +813,8 @@ impl MetadataReplica {
             // Dropping the reply channel fails the request.
             return;
         }
-        let mut waiter = Waiter { command, answers: Vec::from_iter(answer), is_topology, age: 0, sent_at: None };
+        let (answers, author) = (Vec::from_iter(answer), user.map_or(Author::Broker, Author::User));
+        let mut waiter = Waiter { command, answers, is_topology, author, age: 0, sent_at: None };
         // The node's own changes, such as the end of another node, do not wait behind those of clients.
         if waiter.answers.is_empty() {
             self.forward(waiter.send());

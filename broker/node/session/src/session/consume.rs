@@ -14,6 +14,7 @@ use warren_model::types::Table;
 use warren_proto::queue;
 use warren_proto::record::{Command, Outcome};
 
+use super::activity::ConsumerFacts;
 use super::io::SentDelivery;
 use super::limits::CONSUMER_BYTES;
 use super::operation::Asked;
@@ -71,6 +72,8 @@ pub(super) struct Consumer {
     pub(super) timed_out: usize,
     /// The consumer's estimated memory, in bytes.
     bytes: usize,
+    /// Set if the node publishes events.
+    pub(super) facts: Option<Box<ConsumerFacts>>,
 }
 
 impl Consumer {
@@ -149,7 +152,17 @@ impl Session {
         let stored = tag.len() + attach.arguments.len() + attach.expressions.len();
         let parsed = attach.expressions.len() * filter::MEMORY_PER_BYTE;
         let bytes = CONSUMER_BYTES + 2 * self.limits.group_size * stored + parsed;
+        let facts = self.notes_activity().then(|| ConsumerFacts {
+            channel: channel.number,
+            tag: tag.to_owned(),
+            queue: queue.name.clone(),
+            no_ack: consume.no_ack,
+            exclusive: attach.exclusive,
+            prefetch: consume.prefetch,
+            arguments: Some((&consume.arguments).into()),
+        });
         let consumer = Consumer {
+            facts: facts.map(Box::new),
             channel,
             tag: tag.to_owned(),
             group: queue.group,
@@ -183,7 +196,8 @@ impl Session {
 
     /// Forgets a consumer without telling its queue, and frees its share of the channel's prefetch limit.
     pub(super) fn remove_consumer(&mut self, id: u32) -> Option<Consumer> {
-        let consumer = self.consumers.remove(&id)?;
+        let mut consumer = self.consumers.remove(&id)?;
+        self.note_consumer_end(&mut consumer);
         self.memory.consumers -= consumer.bytes;
         let ledger = self.ledgers.get(consumer.channel)?;
         ledger.consumers.remove(&id);

@@ -226,7 +226,9 @@ impl Session {
     pub(super) fn is_report_due(&mut self) -> bool {
         let is_due = self.tally.pace.is_due(self.now_ms) || self.is_over();
         // Without a socket, the traffic does not show whether anything has happened.
-        is_due && (self.login.is_internal || self.tally.has_changed(self.io.traffic, self.io.output.len() as u64))
+        is_due
+            && !self.is_event_source
+            && (self.login.is_internal || self.tally.has_changed(self.io.traffic, self.io.output.len() as u64))
     }
 
     /// `of_protocol` has the gauges of each channel, in the order of the ledgers.

@@ -21,7 +21,9 @@ use warren_proto::record::SessionId;
 
 use super::counts::OtherNodes;
 use super::renewal::backends;
-use super::{Completion, Drive as _, Effect, Endpoints, Leaders, Limits, Neighbours, Protocol, Session, catch_up};
+use super::{
+    Completion, Drive as _, Effect, Endpoints, Leaders, Limits, Neighbours, Protocol, Session, activity, catch_up,
+};
 use crate::logins::Trace;
 
 /// How long a backend can hold up a publisher that has an old grant to go on with.
@@ -87,8 +89,8 @@ impl Host {
 
     fn start(&self, session: &Session, effect: Effect) -> Option<LocalBoxFuture<'static, Completion>> {
         let (shared, directory) = (&self.shared, &self.shared.directory);
-        let submit = |change| {
-            let metadata = shared.metadata.clone();
+        let submit = |change, user: &str| {
+            let metadata = shared.metadata.on_behalf_of(user);
             async move {
                 let warn = |error: &_| tracing::warn!(%error, "a client's change of the metadata has no known outcome");
                 metadata.submit(change).await.inspect_err(warn).ok()
@@ -97,14 +99,14 @@ impl Host {
         let logins = || (Arc::clone(&shared.limits.logins), shared.metadata.view().clone());
         Some(match effect {
             Effect::Submit(channel, change) => {
-                Box::pin(submit(*change).map(move |outcome| Completion::Submit(channel, outcome)))
+                Box::pin(submit(*change, &session.user).map(move |outcome| Completion::Submit(channel, outcome)))
             }
             Effect::PutInForce(channel) => {
                 Box::pin(shared.metadata.put_in_force().map(move |outcome| Completion::Submit(channel, outcome.ok())))
             }
             // If this fails, the periodic search for orphans deletes the exclusive queues later.
             Effect::EndExclusive => {
-                Box::pin(submit(Change::SessionEnded { session: self.id }).map(|_| Completion::EndExclusive))
+                Box::pin(submit(Change::SessionEnded { session: self.id }, "").map(|_| Completion::EndExclusive))
             }
             Effect::CountConnections(channel) => {
                 let count = shared.other_nodes.count(session.vhost.clone(), session.account_name());
@@ -153,8 +155,9 @@ impl Host {
         })
     }
 
-    /// Passes the session's counters to the node's statistics, if that is due.
+    /// Passes the session's events to the node, and its counters if that is due.
     pub fn report(&self, protocol: &mut dyn Protocol) {
+        activity::report(protocol, self.shared.directory.events());
         if let Some(report) = protocol.take_report() {
             self.shared.directory.statistics().report(self.id, report);
         }

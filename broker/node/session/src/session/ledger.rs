@@ -12,6 +12,7 @@ use warren_model::message::content::Content;
 use warren_model::output::Output;
 use warren_proto::record::{Delivery, NumberRange, Outcome};
 
+use super::activity::Activity;
 use super::confirm::{Confirm, Confirms};
 use super::io::SentDelivery;
 use super::prefetch::SharedPrefetch;
@@ -259,6 +260,7 @@ impl Session {
         self.tally.end_channel(std::mem::take(&mut ledger.tally));
         self.ledgers.unsettled_bytes -= ledger.counted_bytes;
         self.ledgers.by_number.remove(&channel.number);
+        self.note(|| Activity::ChannelClosed(channel.number));
         // Dropped channels are no longer counted, so their slots must not stay allocated.
         self.ledgers.by_number.shrink_to(4 * self.ledgers.by_number.len());
         self.operations.remove(&channel);

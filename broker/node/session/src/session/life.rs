@@ -3,6 +3,7 @@
 //! It ends in three steps: its queues apply what they were sent, they are told that it has ended, and its exclusive
 //! queues are deleted.
 
+use super::activity::Activity;
 use super::events::Event;
 use super::{Effect, Refusal, Session};
 
@@ -170,15 +171,20 @@ impl Session {
     /// Enters one of the last phases, for at most `within_ms`. Each queue releases the session's messages and consumers
     /// when it is told that the session has ended.
     fn enter_end(&mut self, phase: Phase, within_ms: Option<u64>) {
-        self.phase = phase;
+        let was_open = std::mem::replace(&mut self.phase, phase) == Phase::Running;
         self.deadline_ms = within_ms.map(|within_ms| self.now_ms + within_ms);
         if self.ending == Ending::No {
             let until_ms = self.now_ms + LINGER_MS;
             self.ending = Ending::Draining { until_ms };
             self.queues.await_settlements(self.now_ms);
-            (self.consumers, self.memory.consumers) = Default::default();
+            std::mem::take(&mut self.consumers).values_mut().for_each(|consumer| self.note_consumer_end(consumer));
+            self.memory.consumers = 0;
             for ledger in std::mem::take(&mut self.ledgers).by_number.into_values() {
+                self.note(|| Activity::ChannelClosed(ledger.channel.number));
                 self.tally.end_channel(ledger.tally);
+            }
+            if was_open {
+                self.note(|| Activity::Closed);
             }
             self.operations.clear();
             (self.counted, self.login.expires_ms, self.renewal, self.permissions.grants) = Default::default();

@@ -164,6 +164,8 @@ pub struct Limits {
     pub node_name: String,
     /// The virtual hosts for which the firehose is on.
     pub traces: Traces,
+    /// Whether the node publishes events.
+    pub has_events: bool,
     /// The settings that only the port's protocol knows.
     pub protocol: Option<Arc<dyn Any + Send + Sync>>,
     /// For tests: a connection panics if connection.update-secret has this secret.
@@ -219,6 +221,7 @@ impl Default for Limits {
             cluster_name: "warren".to_owned(),
             node_name: "warren".to_owned(),
             traces: Traces::default(),
+            has_events: false,
             mechanisms: Mechanism::ALL.to_vec(),
             protocol: None,
             panics_on: None,

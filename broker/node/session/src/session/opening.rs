@@ -12,6 +12,7 @@ use warren_model::name::UserName;
 use warren_model::types::Table;
 use warren_model::types::table::{PackedTable, VALUES_MAX};
 
+use super::activity::Activity;
 use super::counts::LimitUsage;
 use super::describe::TlsInfo;
 use super::events::Event;
@@ -145,7 +146,7 @@ impl Session {
         let certified = || Some((self.certificate()?.login(self.limits.cert_name)?.to_owned(), None));
         let given = credentials.map(|PlainCredentials { user, password }| (user, Some(password)));
         let Some((user, password)) = given.or_else(certified) else {
-            self.refuse_login(mechanism, "the client's certificate names nobody");
+            self.refuse_login(mechanism, "", "the client's certificate names nobody");
             return Ok(());
         };
         self.login.password.clone_from(&password);
@@ -176,7 +177,7 @@ impl Session {
         };
         match result {
             Ok(principal) => self.admit(principal, mechanism),
-            Err(why) => self.refuse_login(mechanism, &format!("user '{claimed}' - {why}")),
+            Err(why) => self.refuse_login(mechanism, &claimed, &format!("user '{claimed}' - {why}")),
         }
     }
 
@@ -185,15 +186,16 @@ impl Session {
         let (catalog, name) = (self.catalog(), &principal.name);
         let account = principal.account(&catalog);
         if principal.is_local() && account.is_none() {
-            return self.refuse_login(mechanism, &format!("user '{name}' - not found"));
+            return self.refuse_login(mechanism, name, &format!("user '{name}' - not found"));
         }
         if principal.has_expired((self.limits.wall_ms)()) {
-            return self.refuse_login(mechanism, &format!("user '{name}' - the token has expired"));
+            return self.refuse_login(mechanism, name, &format!("user '{name}' - the token has expired"));
         }
         if !may_connect_from(name, self.endpoints.peer.ip(), &self.limits.loopback_users) {
-            return self.refuse_login(mechanism, &format!("user '{name}' can only connect via localhost"));
+            return self.refuse_login(mechanism, name, &format!("user '{name}' can only connect via localhost"));
         }
         self.tally.report().logins.succeeded += 1;
+        self.note(|| Activity::Login(printable(name), mechanism, None));
         (self.login.mechanism, self.login.password_epoch) =
             (mechanism.name(), account.map_or(0, |user| user.password_epoch));
         self.set_principal(principal);
@@ -217,7 +219,8 @@ impl Session {
         if self.principal.is_local() { self.principal.name.clone() } else { UserName::default() }
     }
 
-    fn refuse_login(&mut self, mechanism: Mechanism, reason: &str) {
+    fn refuse_login(&mut self, mechanism: Mechanism, name: &str, reason: &str) {
+        self.note(|| Activity::Login(printable(name), mechanism, Some(printable(reason))));
         self.tally.report().logins.failed += 1;
         tracing::warn!(peer = %self.endpoints.peer, reason = %printable(reason), "a login was refused");
         self.end(End::Refuse);
@@ -286,6 +289,7 @@ impl Session {
         if result.is_ok() {
             (self.phase, self.deadline_ms) = (Phase::Running, None);
             self.permissions.review.renew(self.now_ms);
+            self.note(|| Activity::Opened);
             if !self.login.is_internal {
                 tracing::info!(peer = %self.endpoints.peer, user = %self.user, vhost = %self.vhost, "connection opened");
             }
@@ -319,6 +323,7 @@ impl Session {
         self.add_work(CHANNEL_OPEN_STEPS);
         let channel = self.ledgers.add(number, confirms.then(Default::default));
         self.tally.report().churn.channel_created += 1;
+        self.note(|| Activity::ChannelOpened(number));
         self.count_channels();
         let is_limited = self.channels_max().is_some();
         self.effects.extend(is_limited.then_some(Effect::CountConnections(Some(channel))));

@@ -169,7 +169,10 @@ impl Session {
                 Operation::Queue(queue, asked).wait()
             }
             (Asked::Get { .. }, Reply::GetEmpty(_)) => self.got_nothing(channel, queue.group, queue.kind),
-            (Asked::Attach(_), Reply::Attached(_)) => DONE,
+            (Asked::Attach(consumer), Reply::Attached(_)) => {
+                self.note_consumer_start(*consumer);
+                DONE
+            }
             (Asked::Attach(_), Reply::Cancelled(_)) => Err(Refusal::new(
                 Reason::Forced,
                 format!("the node was cut off from the leader of {}", queue.resource()),

@@ -57,6 +57,11 @@ pub trait Protocol: std::any::Any {
         false
     }
 
+    /// Whether operators see its channels, in listings and events.
+    fn has_channels(&self) -> bool {
+        false
+    }
+
     /// After how many milliseconds it needs a turn even if nothing happens.
     fn poll_ms(&self) -> Option<u64>;
 

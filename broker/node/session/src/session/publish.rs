@@ -305,7 +305,7 @@ impl Session {
     fn route_by(&mut self, message: &Message<'_>, keys: &[&str], uses_properties: bool) -> Result<Targets, Refusal> {
         let catalog = self.catalog();
         let exchange = &*message.exchange;
-        if catalog.exchange(&self.vhost, exchange).is_some_and(|exchange| exchange.internal) {
+        if catalog.exchange(&self.vhost, exchange).is_some_and(|exchange| exchange.internal) && !self.is_event_source {
             let resource = Resource::exchange(&self.vhost, exchange);
             let text = format!("cannot publish to internal {resource}");
             return Err(Refusal::new(Reason::Forbidden, text));

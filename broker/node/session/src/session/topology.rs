@@ -337,9 +337,10 @@ impl Session {
             return Ok(Progress::Done(Answer::Deleted(0)));
         };
         queue.check_access(self.id)?;
-        self.ask(queue.group, channel, RequestKind::Delete, &Command::Delete(delete));
-        Operation::Queue(Arc::clone(queue), Asked::Delete { is_conditional: delete.if_empty || delete.if_unused })
-            .wait()
+        let is_conditional = delete.if_empty || delete.if_unused;
+        let delete = Command::Delete(Delete { user: self.user.to_string(), ..delete });
+        self.ask(queue.group, channel, RequestKind::Delete, &delete);
+        Operation::Queue(Arc::clone(queue), Asked::Delete { is_conditional }).wait()
     }
 
     /// Whether all nodes route by the catalog's changes up to the one with this id.

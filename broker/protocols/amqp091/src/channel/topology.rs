@@ -68,7 +68,10 @@ impl Channel {
             }
             Method::QueueDelete { ref queue, if_unused, if_empty, no_wait } => {
                 name = self.queue_name(&without_line_breaks(queue))?;
-                (Request::DeleteQueue(&name, Delete { if_unused, if_empty }), Reply::unless(no_wait))
+                (
+                    Request::DeleteQueue(&name, Delete { if_unused, if_empty, ..Delete::default() }),
+                    Reply::unless(no_wait),
+                )
             }
             _ => return Err(Fault::new(ReplyCode::CommandInvalid, "unimplemented method")),
         };

@@ -23,7 +23,7 @@ use std::fmt;
 
 use warren_cluster::NodeId;
 use warren_cluster::transport::{Introduction, MembershipView, Peer, PeerState, Relation};
-use warren_machines::metadata::{Catalog, Vhost, predeclared, recovery_epoch_of};
+use warren_machines::metadata::{Catalog, EVENT_EXCHANGE, Vhost, predeclared, recovery_epoch_of};
 
 use super::MetadataReplica;
 
@@ -293,7 +293,7 @@ pub(super) fn has_rejoined(catalog: &Catalog, other: &Introduction) -> bool {
 /// Whether the cluster contains only the defaults that it was bootstrapped with.
 fn is_unused(catalog: &Catalog) -> bool {
     let mut vhosts = catalog.vhosts();
-    let is_added = |exchange: &str| predeclared(exchange).is_none() && !exchange.is_empty();
+    let is_added = |exchange: &str| predeclared(exchange).is_none() && exchange != EVENT_EXCHANGE;
     let is_empty = |vhost: &Vhost| {
         let mut exchanges = catalog.exchanges(&vhost.name);
         let policies = [false, true].map(|operator| catalog.policies(&vhost.name, operator).count());

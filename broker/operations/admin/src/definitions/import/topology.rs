@@ -3,8 +3,8 @@
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use warren_machines::metadata::arguments::{since, validate_key_cache};
 use warren_machines::metadata::{
-    Bind, Change, DeclareExchange, DeclareQueue, Destination, Kind, Placement, Refusal, Resource, check_new_queue,
-    fill_in_type, place_hidden_queue, predeclared, validate_exchange,
+    Bind, Change, DeclareExchange, DeclareQueue, Destination, EVENT_EXCHANGE, Kind, Placement, Refusal, Resource,
+    check_new_queue, fill_in_type, place_hidden_queue, predeclared, validate_exchange,
 };
 use warren_model::exchange;
 use warren_model::types::{Table, Value};
@@ -173,6 +173,14 @@ impl Importer<'_> {
             return Ok(());
         }
         let routing_key = if entry.has("routing_key") { entry.name("routing_key")? } else { "" };
+        // The import may create the exchange's vhost. If this node publishes no events, the binding waits for one that does.
+        if source == EVENT_EXCHANGE
+            && self.catalog.version() >= version::EVENTS
+            && self.catalog.exchange(&vhost, source).is_none()
+            && self.exchanges.insert((vhost.clone(), source.to_owned()), exchange::Kind::Topic).is_none()
+        {
+            self.phase(Phase::Exchanges, entry, Change::DeclareEventExchange { vhost: vhost.as_str().into() }, true);
+        }
         let exchange = |name: &str| match self.catalog.exchange(&vhost, name) {
             Some(known) => Some(known.kind.matching(&known.arguments.unpack())),
             None => self.exchanges.get(&(vhost.clone(), name.to_owned())).copied().or_else(|| predeclared(name)),

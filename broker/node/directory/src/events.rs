@@ -1,0 +1,230 @@
+//! What happens in the cluster, for the console's history and for the event exchange.
+//!
+//! ```text
+//!  sessions ─────────────┐            ┌─▶ history: the events that have a summary ─▶ console
+//!  the metadata ─────────┼─▶ Events ──┤
+//!  nodes, alarms, bridges┘            └─▶ backlog: those that a queue is bound for ─▶ Tracker ─▶ amq.rabbitmq.event
+//! ```
+//!
+//! Keys and fields are RabbitMQ's. Every node has the cluster's events in its history, and only one of them publishes each.
+//! Whoever reports an event never waits: the backlog drops what it has no room for, and counts that.
+
+use std::collections::VecDeque;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use serde_json::Value as Json;
+use tokio::sync::Notify;
+use warren_machines::metadata::{Catalog, EVENT_EXCHANGE, TrackedConnection, View};
+use warren_model::exchange::RoutingInput;
+use warren_model::name::VhostName;
+use warren_model::types::table::PackedTable;
+use warren_model::types::{Properties, Table, Value, from_json};
+use warren_proto::record::SessionId;
+
+pub use self::changes::{Author, Changes};
+pub use self::tracker::{Facts, Round, Tracker};
+use crate::clock;
+use crate::metrics::METRICS;
+
+mod changes;
+mod tracker;
+
+pub const CONNECTION_CREATED: &str = "connection.created";
+pub const CONNECTION_CLOSED: &str = "connection.closed";
+/// The field that names who has caused an event.
+pub const AUTHOR: &str = "user_who_performed_action";
+/// An event's largest fields are left out until its properties have this size. They then fit into a frame of 8 KiB, which is
+/// the least that RabbitMQ lets a client ask for. Otherwise any client could make events that subscribers cannot read.
+pub const PROPERTIES_LEN_MAX: usize = (8 << 10) - 20;
+/// The number of summaries that a node keeps.
+const HISTORY_LEN_MAX: usize = 500;
+
+#[derive(Clone, Debug, Default)]
+pub struct Settings {
+    /// Whether this node publishes its events.
+    pub is_enabled: bool,
+    /// The vhost of the event exchange.
+    pub vhost: VhostName,
+    pub backlog_bytes_max: usize,
+}
+
+/// An event, as it waits to be published.
+#[derive(Clone, Debug)]
+pub struct Event {
+    /// The routing key.
+    pub key: String,
+    /// In milliseconds since 1970.
+    pub at_ms: u64,
+    pub fields: PackedTable,
+    pub transition: Option<Transition>,
+}
+
+/// The start or the end of a connection.
+#[derive(Clone, Debug)]
+pub enum Transition {
+    Opened(SessionId, Box<TrackedConnection>),
+    Closed(SessionId),
+}
+
+/// An event as the console shows it.
+#[derive(Clone, Debug)]
+pub struct Summary {
+    pub at_ms: u64,
+    pub kind: &'static str,
+    pub text: String,
+}
+
+/// This node's events.
+pub struct Events {
+    view: View,
+    settings: Settings,
+    history: Mutex<VecDeque<Summary>>,
+    /// The ordinary events, and the [urgent](Event::is_urgent) ones. Each has the whole limit.
+    backlogs: Mutex<[Backlog; 2]>,
+    /// Whether the start of a connection was dropped since the last [`Events::take_gap`].
+    has_gap: AtomicBool,
+    /// Notified when the backlog has got an event.
+    pub arrived: Notify,
+}
+
+#[derive(Default)]
+struct Backlog {
+    events: Vec<Event>,
+    bytes: usize,
+    has_warned: bool,
+}
+
+/// Converts a JSON object to an event's fields. Those that are null or cannot be converted are left out.
+pub fn fields(object: Json) -> Table {
+    let Json::Object(object) = object else { return Table::new() };
+    let set = object.into_iter().filter(|(_, value)| !value.is_null());
+    set.flat_map(|field| from_json(&[field].into_iter().collect()).unwrap_or_default().0).collect()
+}
+
+/// The same, and one more field, which is a client's table and keeps its types.
+pub fn fields_with(object: Json, name: &'static str, table: Table) -> Table {
+    let mut fields = fields(object);
+    fields.insert(name, Value::Table(table));
+    fields
+}
+
+/// The stand-in for the Erlang pid of a connection (`channel` 0) or a channel. Unlike in listings, it has the incarnation: the
+/// end of a connection may be reported after its node has restarted.
+pub fn pid(node: &str, session: SessionId, channel: u16) -> String {
+    format!("<{node}.{}.{}.{channel}>", session.incarnation, session.id)
+}
+
+impl Event {
+    pub fn new(key: &str, at_ms: u64, fields: Table) -> Self {
+        let mut properties = Properties { headers: Some(fields), ..Properties::default() };
+        properties.shrink_to(PROPERTIES_LEN_MAX);
+        Self { key: key.to_owned(), at_ms, fields: (&properties.headers.unwrap_or_default()).into(), transition: None }
+    }
+
+    /// Whether it is published even during an alarm. Clients cannot cause many of these.
+    fn is_urgent(&self) -> bool {
+        ["alarm.", "node.", "maintenance.", "warren."].iter().any(|prefix| self.key.starts_with(prefix))
+    }
+
+    /// Its estimated memory, in bytes.
+    fn size(&self) -> usize {
+        let tracked = matches!(self.transition, Some(Transition::Opened(..)));
+        size_of::<Self>() + self.key.len() + self.fields.encoded_len() + usize::from(tracked) * 256
+    }
+}
+
+impl Events {
+    pub fn new(view: View, settings: Settings) -> Self {
+        let (history, backlogs, has_gap, arrived) = Default::default();
+        Self { view, settings, history, backlogs, has_gap, arrived }
+    }
+
+    pub fn settings(&self) -> &Settings {
+        &self.settings
+    }
+
+    fn backlogs(&self) -> MutexGuard<'_, [Backlog; 2]> {
+        self.backlogs.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Whether this node publishes events, and one with this key may reach a queue.
+    pub fn wants(&self, key: &str) -> bool {
+        self.settings.is_enabled && self.is_bound(&self.view.catalog(), key)
+    }
+
+    /// Whether an event with this key may reach a queue.
+    pub fn is_bound(&self, catalog: &Catalog, key: &str) -> bool {
+        let (vhost, keys) = (&*self.settings.vhost, [key]);
+        let Some(exchange) = catalog.exchange(vhost, EVENT_EXCHANGE) else { return false };
+        // A further exchange may route by the fields, which are not known yet.
+        exchange.alternate.is_some()
+            || catalog.exchange_bindings_from(vhost, EVENT_EXCHANGE).next().is_some()
+            || catalog.route(vhost, EVENT_EXCHANGE, &RoutingInput::by_key(&keys)).is_ok_and(|queues| !queues.is_empty())
+    }
+
+    /// Has an event published if it is [wanted](Events::wants). Only then are its fields computed.
+    pub fn publish(&self, key: &str, fields: impl FnOnce() -> Table) {
+        if self.wants(key) {
+            self.push(Event::new(key, clock::wall_ms(), fields()));
+        }
+    }
+
+    /// Adds an event to the backlog, or drops it.
+    pub fn push(&self, event: Event) {
+        let (size, mut backlogs) = (event.size(), self.backlogs());
+        let backlog = &mut backlogs[usize::from(event.is_urgent())];
+        if backlog.bytes + size > self.settings.backlog_bytes_max {
+            self.has_gap.fetch_or(matches!(event.transition, Some(Transition::Opened(..))), Ordering::Relaxed);
+            if !std::mem::replace(&mut backlog.has_warned, true) {
+                tracing::warn!(bytes = backlog.bytes, "events are dropped, because too many wait to be published");
+            }
+            return count_dropped("backlog_full", 1);
+        }
+        backlog.bytes += size;
+        backlog.events.push(event);
+        METRICS.event_backlog.add(size as i64);
+        self.arrived.notify_one();
+    }
+
+    /// Empties the backlog. During an alarm, only the urgent events are taken.
+    pub fn take(&self, is_alarmed: bool) -> Vec<Event> {
+        let mut events = Vec::new();
+        for backlog in self.backlogs().iter_mut().rev().take(if is_alarmed { 1 } else { 2 }) {
+            METRICS.event_backlog.sub(backlog.bytes as i64);
+            events.extend(std::mem::take(backlog).events);
+        }
+        events
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.backlogs().iter().all(|backlog| backlog.events.is_empty())
+    }
+
+    /// Whether the start of a connection was dropped since the last call.
+    pub fn take_gap(&self) -> bool {
+        self.has_gap.swap(false, Ordering::Relaxed)
+    }
+
+    /// Adds an event to the console's history.
+    pub fn summarize(&self, kind: &'static str, text: String) {
+        let mut history = self.history.lock().unwrap_or_else(PoisonError::into_inner);
+        if history.len() == HISTORY_LEN_MAX {
+            history.pop_front();
+        }
+        history.push_back(Summary { at_ms: clock::wall_ms(), kind, text });
+    }
+
+    /// The latest summaries, oldest first.
+    pub fn history(&self) -> Vec<Summary> {
+        self.history.lock().unwrap_or_else(PoisonError::into_inner).iter().cloned().collect()
+    }
+}
+
+/// Counts events that may be missing in a queue.
+pub fn count_dropped(reason: &str, count: u64) {
+    METRICS.dropped_events.with_label_values(&[reason]).inc_by(count);
+}
+
+#[cfg(test)]
+mod tests;

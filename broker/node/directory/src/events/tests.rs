@@ -1,0 +1,67 @@
+use serde_json::json;
+use warren_machines::metadata::{Bind, Change, DeclareExchange, Destination, MetadataMachine, Request};
+use warren_proto::machine::{Machine as _, Meta};
+use warren_proto::version;
+
+use super::*;
+
+fn events(is_enabled: bool, changes: &[Change]) -> Events {
+    let (mut machine, view) = (MetadataMachine::new(), View::new());
+    let bootstrap = r#"{"Bootstrap":{"version":2,"cluster_id":"c","token_key":"k","vhost":"v","permissions":null,
+        "user":{"name":"u","password":null,"tags":[]},"defaults":{"limits":{},"policies":[],"users":[]}}}"#;
+    let bootstrap: Change = serde_json::from_str(bootstrap).expect("a change");
+    for (index, change) in (1..).zip([&bootstrap].into_iter().chain(changes)) {
+        let meta = Meta { index, term: 1, time_ms: 1, version: version::LATEST };
+        machine.apply(&meta, &change.encode(Request { node: 1, incarnation: 1, id: index }), &mut Vec::new());
+    }
+    view.publish(machine.catalog().clone());
+    Events::new(view, Settings { is_enabled, vhost: "v".into(), backlog_bytes_max: 10_000 })
+}
+
+#[test]
+fn an_event_that_can_reach_no_queue_is_not_even_made() {
+    let (vhost, kind) = ("v".into(), "headers".to_owned());
+    let changes = [
+        Change::DeclareEventExchange { vhost: "v".into() },
+        Change::DeclareExchange(DeclareExchange {
+            vhost,
+            name: "by-fields".into(),
+            kind,
+            durable: true,
+            ..Default::default()
+        }),
+        Change::Bind(Bind {
+            vhost: "v".into(),
+            source: EVENT_EXCHANGE.into(),
+            destination: Destination::Exchange("by-fields".into()),
+            routing_key: "#".into(),
+            arguments: Table::new(),
+            session: SessionId::SYSTEM,
+        }),
+    ];
+    for events in [events(true, &[]), events(true, &changes[..2]), events(false, &changes)] {
+        events.publish("user.created", || unreachable!("nobody would get it"));
+    }
+    assert!(events(true, &changes).wants("user.created"));
+}
+
+#[test]
+fn a_full_backlog_drops_events_but_no_alarm_and_shows_the_gap() {
+    let (events, large) = (events(true, &[]), || fields(json!({"name": "x".repeat(4_000)})));
+    let transition = Some(Transition::Opened(SessionId::SYSTEM, Box::default()));
+    (0..3).for_each(|_| events.push(Event::new("queue.created", 0, large())));
+    assert!(!events.take_gap());
+    events.push(Event { transition, ..Event::new(CONNECTION_CREATED, 0, large()) });
+    events.push(Event::new("alarm.set", 0, large()));
+    assert!(events.take_gap() && !events.take_gap());
+    let keys = |is_alarmed| Vec::from_iter(events.take(is_alarmed).into_iter().map(|event| event.key));
+    assert_eq!(keys(true), ["alarm.set"]);
+    assert_eq!(keys(false), ["queue.created"; 2]);
+    assert!(events.is_empty());
+}
+
+#[test]
+fn a_huge_field_is_left_out() {
+    let event = Event::new("key", 0, fields(json!({"name": "q", "value": "x".repeat(PROPERTIES_LEN_MAX)})));
+    assert_eq!(event.fields.unpack(), fields(json!({"name": "q"})));
+}

@@ -1,0 +1,240 @@
+//! Publishes the node's events to the event exchange. This is the shell of the [`Tracker`].
+//!
+//! It does not wait for confirms, so a slow queue delays no other, up to the limits of any publisher. Events wait while the node
+//! has no majority, and all but the urgent ones wait during an alarm.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use futures_util::future::{OptionFuture, join_all};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
+use warren_config::EventProtocol;
+use warren_directory::clock;
+use warren_directory::events::{CONNECTION_CLOSED, Event, Facts, Round, Tracker, count_dropped};
+use warren_directory::metrics::METRICS;
+use warren_machines::metadata::{
+    Catalog, Change, DescribeVhost, EVENT_EXCHANGE, NodeIncarnation, Outcome, TrackedConnection,
+};
+use warren_proto::record::SessionId;
+use warren_proto::version;
+use warren_session::internal::{Client, State};
+use warren_session::session::host::Shared;
+use warren_session::session::{Confirm, NackCause};
+
+use super::{INTERVAL, message};
+use crate::Admin;
+
+/// How often a node that stops checks whether its events are published.
+const FLUSH_POLL: Duration = Duration::from_millis(20);
+
+struct Publisher {
+    admin: Admin,
+    shared: Arc<Shared>,
+    protocol: EventProtocol,
+    process: NodeIncarnation,
+    tracker: Tracker,
+    /// Whether all of this node's open connections are tracked, or have their start in the backlog.
+    knows_connections: bool,
+    client: Option<Client>,
+    /// The number of the client's publishes.
+    published: u64,
+    /// The sequence numbers of those that have neither an ack nor a nack.
+    unconfirmed: BTreeSet<u64>,
+}
+
+impl Admin {
+    /// Creates the event exchange if this node publishes events, and its vhost if `creates_vhost`. If that is not possible now,
+    /// [`Admin::publish_events`] does it later.
+    pub async fn declare_event_exchange(&self, creates_vhost: bool) {
+        let (settings, catalog) = (self.directory.events().settings(), self.view.catalog());
+        let vhost = &settings.vhost;
+        if !settings.is_enabled || catalog.exchange(vhost, EVENT_EXCHANGE).is_some() {
+            return;
+        }
+        if creates_vhost && catalog.vhost(vhost).is_none() {
+            let defaults = self.info.rules.defaults(vhost);
+            // Another node may have been quicker.
+            drop(
+                self.submit(Change::AddVhost(DescribeVhost { name: vhost.clone(), defaults, ..Default::default() }))
+                    .await,
+            );
+        }
+        if self.view.vhost_exists(vhost) && catalog.version() >= version::EVENTS {
+            drop(self.submit(Change::DeclareEventExchange { vhost: vhost.clone() }).await);
+        }
+    }
+
+    /// Runs for as long as the node does. Even a node that publishes no events of its own reports the connections of dead nodes.
+    pub async fn publish_events(self, shared: Arc<Shared>, protocol: EventProtocol) {
+        let process = NodeIncarnation { node: self.directory.node(), incarnation: self.directory.incarnation() };
+        let mut publisher = Publisher {
+            admin: self.clone(),
+            shared,
+            protocol,
+            process,
+            tracker: Tracker::new(process),
+            knows_connections: false,
+            client: None,
+            published: 0,
+            unconfirmed: BTreeSet::new(),
+        };
+        let (events, mut sweep_at) = (self.directory.events(), Instant::now());
+        loop {
+            let sweeps = Instant::now() >= sweep_at;
+            if sweeps {
+                sweep_at = Instant::now() + INTERVAL;
+            }
+            self.is_publishing_events.store(true, Ordering::Relaxed);
+            publisher.take_confirms();
+            if self.view.lease().is_held() {
+                publisher.round(sweeps).await;
+            }
+            self.is_publishing_events.store(!publisher.unconfirmed.is_empty(), Ordering::Relaxed);
+            tokio::select! {
+                () = events.arrived.notified() => {}
+                () = sleep_until(sweep_at) => {}
+                Some(()) = OptionFuture::from(publisher.client.as_ref().map(Client::turned)) => {}
+            }
+        }
+    }
+
+    /// Waits for a limited time until the events so far are confirmed.
+    pub async fn flush_events(&self, within: Duration) {
+        let can_publish = || self.view.lease().is_held() && !self.alarms.active().is_any();
+        let is_busy = || !self.directory.events().is_empty() || self.is_publishing_events.load(Ordering::Relaxed);
+        let flushed = async {
+            while is_busy() && can_publish() {
+                sleep(FLUSH_POLL).await;
+            }
+        };
+        drop(timeout(within, flushed).await);
+    }
+}
+
+impl Publisher {
+    /// `sweeps`: also looks for connections that have ended unreported, or are not tracked.
+    async fn round(&mut self, sweeps: bool) {
+        let admin = self.admin.clone();
+        let (directory, events) = (&admin.directory, admin.directory.events());
+        if sweeps {
+            admin.declare_event_exchange(false).await;
+        }
+        let is_alarmed = admin.alarms.active().is_any();
+        let catalog = admin.view.catalog();
+        METRICS.tracked_connections.set(catalog.tracked_connection_count() as i64);
+        if is_alarmed {
+            return self.publish(events.take(true)).await;
+        }
+        let is_bound = events.is_bound(&catalog, CONNECTION_CLOSED);
+        self.knows_connections &= !events.take_gap() && is_bound;
+        let open = match sweeps && is_bound && events.settings().is_enabled && !self.knows_connections {
+            true => self.untracked_connections(&catalog).await,
+            false => Vec::new(),
+        };
+        let tracked = catalog.tracked_sessions(self.process).take_while(|_| sweeps);
+        let ended = tracked.filter(|session| !directory.has_session(*session)).collect();
+        let taken = events.take(false);
+        // The session comes first. If the node is given up after the plan, its queues then refuse the events.
+        let is_idle = taken.is_empty() && self.unconfirmed.is_empty();
+        if is_idle && sweeps && catalog.bindings_from(&events.settings().vhost, EVENT_EXCHANGE).next().is_none() {
+            self.close();
+        } else if !is_idle {
+            self.open().await;
+        }
+        let catalog = &admin.view.catalog();
+        let Round { changes, events: planned } = self.tracker.plan(Facts {
+            catalog,
+            now_ms: clock::wall_ms(),
+            is_bound: events.is_bound(catalog, CONNECTION_CLOSED),
+            leads: sweeps && admin.metadata.leads(),
+            ended,
+            open,
+            events: taken,
+        });
+        join_all(changes.iter().map(|change| async {
+            while !matches!(admin.metadata.submit(change.clone()).await, Ok(Outcome::Done | Outcome::Refused(_))) {
+                sleep(INTERVAL).await;
+            }
+        }))
+        .await;
+        self.publish(planned).await;
+    }
+
+    /// Finds the connections that were opened before a queue was bound, or whose start was dropped.
+    async fn untracked_connections(&mut self, catalog: &Catalog) -> Vec<(SessionId, TrackedConnection)> {
+        let mut untracked = self.admin.registry.sessions();
+        untracked
+            .retain(|id| catalog.tracked_connection(SessionId { id: *id, ..self.process.inbox_owner() }).is_none());
+        let described = self.admin.registry.describe_some(untracked.clone()).await;
+        // One that has not answered is asked again.
+        self.knows_connections = described.len() == untracked.len();
+        let open = described.iter().filter(|connection| matches!(&*connection.state, "running" | "flow" | "blocked"));
+        open.map(|connection| (connection.session, connection.to_tracked())).collect()
+    }
+
+    async fn open(&mut self) {
+        if self.client.is_none() {
+            self.client =
+                Client::open_for_events(&self.shared, &self.admin.directory.events().settings().vhost).await.ok();
+        }
+    }
+
+    fn close(&mut self) {
+        count_dropped("unconfirmed", std::mem::take(&mut self.unconfirmed).len() as u64);
+        self.tracker.on_lost(0..=u64::MAX);
+        (self.client, self.published) = (None, 0);
+    }
+
+    async fn publish(&mut self, events: Vec<Event>) {
+        if !events.is_empty() {
+            self.open().await;
+        }
+        for event in events {
+            let published = OptionFuture::from(
+                self.client.as_mut().map(async |client| client.publish(&message::of(&event, self.protocol)).await),
+            );
+            match published.await {
+                Some(Ok(_)) => {
+                    self.published += 1;
+                    self.unconfirmed.insert(self.published);
+                    self.tracker.on_published(&event, self.published);
+                }
+                failed => {
+                    tracing::debug!(key = event.key, ?failed, "an event is not published");
+                    count_dropped("refused", 1);
+                }
+            }
+            self.take_confirms();
+        }
+    }
+
+    fn take_confirms(&mut self) {
+        while let Some(confirm) = self.client.as_ref().and_then(|client| client.take(State::take_confirm)) {
+            match confirm {
+                Confirm::Ack { tag, multiple } => {
+                    let numbers = if multiple { 0..=tag } else { tag..=tag };
+                    METRICS
+                        .published_events
+                        .inc_by(self.unconfirmed.extract_if(numbers.clone(), |_| true).count() as u64);
+                    self.tracker.on_confirmed(numbers);
+                }
+                Confirm::Nack { tag, cause } => {
+                    self.unconfirmed.remove(&tag);
+                    count_dropped("nacked", 1);
+                    // To repeat an event for one queue that is full or down would flood all others with copies.
+                    match cause != NackCause::Unavailable(warren_machines::metadata::GROUP)
+                        && self.admin.view.lease().is_held()
+                    {
+                        true => self.tracker.on_confirmed(tag..=tag),
+                        false => self.tracker.on_lost(tag..=tag),
+                    }
+                }
+            }
+        }
+        if self.client.as_ref().is_some_and(|client| client.check().is_err()) {
+            self.close();
+        }
+    }
+}

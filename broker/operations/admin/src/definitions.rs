@@ -143,6 +143,7 @@ impl Admin {
         let password_hashing = self.info.password_hashing;
         // A backup is restored as it was: a default length limit, for example, would drop its messages.
         let rules = if purpose == Purpose::Restore { Rules::default() } else { self.info.rules.clone() };
+        let events = self.directory.events().settings().clone();
         let plan = move || {
             let document =
                 document::read(&text).map_err(|error| refused(format!("the definitions are no JSON: {error}")))?;
@@ -156,6 +157,7 @@ impl Admin {
                 rules: &rules,
                 first: first.as_ref(),
                 purpose,
+                event_vhost: events.is_enabled.then_some(&events.vhost),
             };
             let plan = import::plan(&catalog, &document, &target).map_err(refused)?;
             dry_run(&catalog, &plan.phases).map(|()| plan)

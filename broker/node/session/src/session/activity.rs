@@ -93,7 +93,7 @@ pub(super) fn report(protocol: &mut dyn Protocol, events: &Events) {
         let channel_fields = |number| {
             let name = format!("{} ({number})", session.endpoints);
             fields(json!({
-                "pid": pid(number), "connection": pid(0), "name": name, "number": number,
+                "pid": pid(number), "connection": pid(0), "name": name, "number": number, "consumer_count": 0,
                 "user": user, "vhost": vhost, AUTHOR: user,
             }))
         };

@@ -36,6 +36,8 @@ pub(crate) struct Target<'a> {
     /// The default user and vhost, if this import may be a new cluster's first change.
     pub(super) first: Option<&'a DefaultAccount>,
     pub(super) purpose: Purpose,
+    /// The vhost to which this node publishes events, if it does.
+    pub(super) event_vhost: Option<&'a str>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

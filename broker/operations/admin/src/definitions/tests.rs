@@ -74,6 +74,7 @@ impl World {
         first: Option<&DefaultAccount>,
     ) -> Result<import::Plan, String> {
         let target = Target {
+            event_vhost: None,
             vhost,
             home: HOME,
             members: &[1, 2, 3],

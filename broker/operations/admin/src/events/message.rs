@@ -111,7 +111,7 @@ mod tests {
 
     #[test]
     fn addresses_tables_and_errors_are_erlang_terms() {
-        let table = fields(json!({"a": {"b": [true, 1.5]}, "client_id": "x\"y", "c": "\n", "d": ""}));
+        let table = fields(json!({"a": {"b": [true, 1.5]}, "c": "\n", "client_id": "x\"y", "d": ""}));
         let object = json!({"host": "127.0.0.1", "peer_host": "::1", "error": "no", "absent": null});
         assert_eq!(
             to_json(&headers(fields_with(object, "client_properties", table))),

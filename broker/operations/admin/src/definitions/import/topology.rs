@@ -173,7 +173,11 @@ impl Importer<'_> {
             return Ok(());
         }
         let routing_key = if entry.has("routing_key") { entry.name("routing_key")? } else { "" };
-        // The import may create the exchange's vhost. If this node publishes no events, the binding waits for one that does.
+        if source == EVENT_EXCHANGE && self.target.event_vhost != Some(&vhost) {
+            let exchange = Resource::exchange(&vhost, source);
+            self.note(format!("'{destination}' gets nothing from {exchange}: see events.enabled and events.vhost"));
+        }
+        // The import may be what creates the exchange's vhost.
         if source == EVENT_EXCHANGE
             && self.catalog.version() >= version::EVENTS
             && self.catalog.exchange(&vhost, source).is_none()

@@ -2,7 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use warren_tests::amqp::method::{BasicCancel, BasicConsume};
+use warren_tests::amqp::method::{
+    BasicCancel, BasicConsume, ChannelClose, ChannelOpen, ExchangeDeclare, ExchangeDelete, QueuePurge,
+};
 use warren_tests::amqp::shorthand::{bind, consume, delete, durable, exchange, exclusive, unbind, with};
 use warren_tests::amqp::wire::{Table, Value};
 use warren_tests::amqp::{Client, Login, PATIENCE, plain};
@@ -164,6 +166,13 @@ fn each_action_is_published_once_with_its_user() {
         "consumer.deleted queue=own consumer_tag=tag\nchannel.closed number=1\nconnection.closed user_provided_name=mine node_down=
         binding.deleted destination_name=own\nqueue.deleted name=own by=rmq-internal",
     );
+    // An exchange that goes with its last binding, and one that takes its binding along.
+    let (client, channel) = (&mut events.client, events.channel);
+    client.call(channel, &ExchangeDeclare { auto_delete: true, ..exchange("brief", "topic") });
+    ["brief", "e"].iter().for_each(|source| _ = client.call(channel, &bind("events", source, "")));
+    client.call(channel, &unbind("events", "brief", ""));
+    client.call(channel, &ExchangeDelete { exchange: "e".into(), ..Default::default() });
+    events.expect(&format!("exchange.created{}", "\nbinding.created\nbinding.deleted\nexchange.deleted".repeat(2)));
     ctl(&cluster, 2, "delete_user u");
     events.expect("permission.deleted user=u\ntopic.permission.deleted user=u\nuser.deleted name=u");
 
@@ -189,7 +198,7 @@ fn each_action_is_published_once_with_its_user() {
 fn the_connections_of_dead_nodes_are_reported_as_closed() {
     let mut cluster = start();
     let _early = connect(&cluster, 2, "early");
-    let mut events = Subscriber::new(&cluster.login(0), &["connection.*", "node.down"]);
+    let mut events = Subscriber::new(&cluster.login(0), &["connection.*", "node.*"]);
     let _clients = [(0, "first"), (1, "stopped"), (2, "killed")].map(|(node, name)| connect(&cluster, node, name));
     events.expect(&"connection.created\n".repeat(3));
     await_tracked(&cluster, 5);
@@ -200,6 +209,7 @@ fn the_connections_of_dead_nodes_are_reported_as_closed() {
         name(2)
     ));
     cluster.start_node(2);
+    events.expect(&format!("node.up node={}", name(2)));
     cluster.await_healthy();
     assert!(cluster.stop(1).success());
     events.expect("connection.closed user_provided_name=stopped node_down=");
@@ -251,6 +261,41 @@ fn during_an_alarm_events_wait_and_no_end_of_a_connection_is_lost() {
     );
     // The subscriber's connection, and the one whose start was dropped.
     await_tracked(&cluster, 2);
+    cluster.finish();
+}
+
+#[test]
+fn a_queue_that_is_down_holds_up_no_other_and_gets_events_again_when_it_is_back() {
+    let mut cluster = Cluster::prepare(&[]);
+    for node in 0..3 {
+        cluster.configure(node, "events", "enabled = true");
+        cluster.configure(node, "amqp", "publish_timeout_ms = 2000");
+    }
+    cluster.start_all();
+    let mut events = Subscriber::new(&cluster.login(0), &["user.created"]);
+    let mut client = cluster.login(2).connect();
+    let channel = client.channel();
+    client.call(channel, &with("lone", "quorum", Table::from([("x-quorum-initial-group-size", 1)])));
+    client.call(channel, &bind("lone", EXCHANGE, "channel.*"));
+    assert_eq!(cluster.leader(0, "lone"), 2);
+    cluster.kill(2);
+    // More events than a session may have on their way.
+    let mut client = cluster.login(0).connect();
+    for _ in 0..10_000 {
+        client.call(1, &ChannelOpen::default());
+        client.call(1, &ChannelClose::default());
+    }
+    ctl(&cluster, 0, "add_user u p");
+    events.expect("user.created name=u");
+    cluster.start_node(2);
+    let channel = events.channel;
+    await_some("the queue gets events", PATIENCE, || {
+        let mut client = cluster.login(0).connect();
+        events.client.call(channel, &QueuePurge { queue: "lone".into(), ..Default::default() });
+        client.channel();
+        client.close();
+        events.client.get(channel, "lone", true).ok_or_else(String::new)
+    });
     cluster.finish();
 }
 

@@ -119,6 +119,8 @@ pub enum Effect {
         exchange: Arc<Exchange>,
         binding: Arc<Binding>,
     },
+    /// These bindings have gone with their source.
+    BindingsDropped(Vec<Arc<Binding>>),
     QueueDeclared(Arc<Queue>),
     QueueDeleted(Arc<Queue>),
     /// The queue's replicas or its preferred leader changed.

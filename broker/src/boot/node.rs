@@ -50,6 +50,8 @@ const MEMBERS_POLL_INTERVAL: Duration = Duration::from_millis(100);
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
 /// How often a node queries the time of the other nodes.
 const CLOCK_QUERY_INTERVAL: Duration = Duration::from_secs(5);
+/// Room for the events of 100,000 clients that connect at once.
+const EVENT_BACKLOG_BYTES_MAX: usize = 256 << 20;
 /// Extra delay before a lone node bootstraps a cluster, so that a retrying peer finds it first.
 const FOUNDS_ALONE_SLACK: Duration = Duration::from_millis(500);
 
@@ -403,10 +405,10 @@ fn previews(config: &Config) -> NodeMemory {
     NodeMemory::of(Budget::Previews, quarter)
 }
 
-/// The events that wait to be published may take 1/32 of the memory watermark.
+/// The events that wait to be published may take 1/32 of the memory watermark, up to [`EVENT_BACKLOG_BYTES_MAX`].
 fn event_settings(config: &Config) -> events::Settings {
     let vhost = if config.events.vhost.is_empty() { &config.users.default_vhost } else { &config.events.vhost };
-    let backlog_bytes_max = config.limits.node_bytes_max() / 32;
+    let backlog_bytes_max = EVENT_BACKLOG_BYTES_MAX.min(config.limits.node_bytes_max() / 32);
     events::Settings { is_enabled: config.events.enabled, vhost: vhost.as_str().into(), backlog_bytes_max }
 }
 

@@ -75,6 +75,7 @@ impl Edit<'_> {
         let Some(space) = self.catalog.vhosts.remove(name) else {
             return;
         };
+        self.out.push(Effect::BindingsDropped(space.bindings.values().cloned().collect()));
         let hidden =
             space.stores.values().chain(&space.ended).filter_map(|group| self.catalog.groups.get(group).cloned());
         for queue in space.queues.values().chain(&Vec::from_iter(hidden)) {
@@ -479,9 +480,8 @@ impl Edit<'_> {
         space.memory -= memory::of_exchange(exchange);
         // The exchange's outgoing bindings are removed without an `Unbound` effect for each.
         let outgoing: Vec<_> = space.outgoing(&exchange.name).cloned().collect();
-        for binding in outgoing {
-            space.remove_binding(&binding);
-        }
+        outgoing.iter().for_each(|binding| space.remove_binding(binding));
+        self.out.push(Effect::BindingsDropped(outgoing));
         self.catalog.transient_exchanges.remove(&(exchange.vhost.clone(), exchange.name.clone()));
         self.out.push(Effect::ExchangeDeleted(exchange.clone()));
         self.remove_hidden_queue(exchange);

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use bytes::{Bytes, BytesMut};
 
 use super::address;
-use super::sections::{APPLICATION_PROPERTIES, DATA, MESSAGE_ANNOTATIONS, PROPERTIES, Property, Sections};
+use super::sections::{APPLICATION_PROPERTIES, DATA, HEADER, MESSAGE_ANNOTATIONS, PROPERTIES, Property, Sections};
 use super::value::{DEPTH_MAX, Value, Writer};
 use crate::types::properties::raw_ids;
 use crate::types::{Properties, ShortStr, Table, Value as Field};
@@ -182,10 +182,11 @@ pub fn put_table(out: &mut Writer<'_>, table: &Table) {
     put_map(out, entries(table), Value::String, NESTING_MAX);
 }
 
-/// A message that has only annotations, a creation time in milliseconds since 1970, and an empty body.
+/// A durable message that has only annotations, a creation time in milliseconds since 1970, and an empty body.
 pub fn annotated_message(annotations: &Table, created_ms: u64) -> BytesMut {
     let mut message = BytesMut::new();
     let out = &mut Writer::new(&mut message);
+    out.described(HEADER).list(|list| list.put(Value::Bool(true)));
     put_map(out.described(MESSAGE_ANNOTATIONS), entries(annotations), Value::Symbol, NESTING_MAX);
     out.described(PROPERTIES).list(|list| {
         (0..Property::CreationTime as usize).for_each(|_| list.put(Value::Null));
@@ -227,7 +228,11 @@ fn put_field(out: &mut Writer<'_>, key: Option<Value<'_>>, field: &Field, depth:
         Field::Array(fields) => {
             out.list(|list| fields.iter().for_each(|field| put_field(list, None, field, depth - 1)))
         }
-        Field::Table(table) => put_map(out, entries(table), Value::Symbol, depth - 1),
+        Field::Table(table) => {
+            // A symbol has only ASCII, and clients fail on any other.
+            let key = |name| if str::is_ascii(name) { Value::Symbol(name) } else { Value::String(name) };
+            put_map(out, entries(table), key, depth - 1);
+        }
         _ => out.put(simple),
     }
 }

@@ -127,10 +127,9 @@ impl Event {
         ["alarm.", "node.", "maintenance.", "warren."].iter().any(|prefix| self.key.starts_with(prefix))
     }
 
-    /// Its estimated memory, in bytes.
+    /// Its estimated memory, in bytes. Buffers may have twice the room that they use.
     fn size(&self) -> usize {
-        let tracked = matches!(self.transition, Some(Transition::Opened(..)));
-        size_of::<Self>() + self.key.len() + self.fields.encoded_len() + usize::from(tracked) * 256
+        2 * (size_of::<Self>() + self.key.len() + self.fields.encoded_len())
     }
 }
 
@@ -155,12 +154,11 @@ impl Events {
 
     /// Whether an event with this key may reach a queue.
     pub fn is_bound(&self, catalog: &Catalog, key: &str) -> bool {
-        let (vhost, keys) = (&*self.settings.vhost, [key]);
-        let Some(exchange) = catalog.exchange(vhost, EVENT_EXCHANGE) else { return false };
-        // A further exchange may route by the fields, which are not known yet.
-        exchange.alternate.is_some()
-            || catalog.exchange_bindings_from(vhost, EVENT_EXCHANGE).next().is_some()
-            || catalog.route(vhost, EVENT_EXCHANGE, &RoutingInput::by_key(&keys)).is_ok_and(|queues| !queues.is_empty())
+        let Some(exchange) = catalog.exchange(&self.settings.vhost, EVENT_EXCHANGE) else { return false };
+        // Only the first exchange is asked. A further one may route by the fields, which are not known yet.
+        let mut targets = Vec::new();
+        exchange.routes().matches(&RoutingInput::by_key(&[key]), &mut targets);
+        !targets.is_empty() || exchange.alternate.is_some()
     }
 
     /// Has an event published if it is [wanted](Events::wants). Only then are its fields computed.

@@ -56,14 +56,12 @@ struct Happening {
     /// For the event exchange.
     key: String,
     fields: Value,
-    /// The node that publishes it; `None`: any one.
-    publisher: Option<String>,
 }
 
 impl Happening {
     /// One that RabbitMQ has no key for.
     fn own(kind: &'static str, text: String) -> Self {
-        Self { kind, key: format!("warren.{kind}"), fields: json!({"text": text}), text, publisher: None }
+        Self { kind, key: format!("warren.{kind}"), fields: json!({"text": text}), text }
     }
 }
 
@@ -79,24 +77,25 @@ struct Observation {
     version: u16,
 }
 
-/// The console's kind, the routing key, and the text, in which `{}` stands for the node.
+/// The console's kind, RabbitMQ's routing key if it has one, and the text, in which `{}` stands for the node.
 type Template = [&'static str; 3];
 
 fn differences(before: &Observation, now: &Observation) -> Vec<Happening> {
     let mut events = Vec::new();
-    // A node that is concerned by an alarm or a drain publishes it, because it cannot miss it.
     let mut compare = |of: fn(&Observation) -> &BTreeSet<String>, source: Option<&str>, [came, went]: [Template; 2]| {
         let gone = of(before).difference(of(now)).map(|node| (node, went));
         for (node, [kind, key, text]) in gone.chain(of(now).difference(of(before)).map(|node| (node, came))) {
-            let (text, fields) = (text.replace("{}", node), json!({"node": node, "source": source}));
-            let publisher = (!key.starts_with("node.")).then(|| node.clone());
-            events.push(Happening { kind, text, key: key.to_owned(), fields, publisher });
+            let mut event = Happening::own(kind, text.replace("{}", node));
+            if !key.is_empty() {
+                (event.key, event.fields) = (key.to_owned(), json!({"node": node, "source": source}));
+            }
+            events.push(event);
         }
     };
     compare(
         |seen| &seen.running,
         None,
-        [["node_up", "node.up", "Node {} is up"], ["node_down", "node.down", "Node {} is down or cannot be reached"]],
+        [["node_up", "", "Node {} is up"], ["node_down", "", "Node {} is down or cannot be reached"]],
     );
     compare(
         |seen| &seen.memory_alarms,
@@ -117,10 +116,7 @@ fn differences(before: &Observation, now: &Observation) -> Vec<Happening> {
     compare(
         |seen| &seen.members,
         None,
-        [
-            ["member", "node.added", "Node {} has joined the cluster"],
-            ["member", "node.deleted", "Node {} has left the cluster"],
-        ],
+        [["member", "", "Node {} has joined the cluster"], ["member", "", "Node {} has left the cluster"]],
     );
     compare(
         |seen| &seen.draining,
@@ -186,11 +182,11 @@ impl Admin {
         seen
     }
 
-    /// `speaks`: whether this node publishes it, unless the event names its publisher.
+    /// `speaks`: whether this node publishes it.
     fn report_event(&self, event: Happening, speaks: bool) {
         let events = self.directory.events();
         events.summarize(event.kind, event.text);
-        if event.publisher.map_or(speaks, |node| node == self.info.name) {
+        if speaks {
             events.publish(&event.key, || fields(event.fields));
         }
     }
@@ -309,14 +305,14 @@ mod tests {
     fn differences_become_events() {
         let before = Observation { running: names("ab"), memory_alarms: names("a"), ..Observation::default() };
         let now = Observation { running: names("ac"), draining: names("a"), ..Observation::default() };
-        let told = |event: &Happening| format!("{} by {:?}: {}", event.key, event.publisher, event.text);
+        let told = |event: &Happening| format!("{}: {}", event.key, event.text);
         assert_eq!(
             Vec::from_iter(differences(&before, &now).iter().map(told)),
             [
-                "node.down by None: Node b is down or cannot be reached",
-                "node.up by None: Node c is up",
-                "alarm.cleared by Some(\"a\"): Alarm cleared (was: node a is short of memory)",
-                "maintenance.draining by Some(\"a\"): Node a is drained for maintenance",
+                "warren.node_down: Node b is down or cannot be reached",
+                "warren.node_up: Node c is up",
+                "alarm.cleared: Alarm cleared (was: node a is short of memory)",
+                "maintenance.draining: Node a is drained for maintenance",
             ]
         );
         assert_eq!(differences(&now, &now), []);

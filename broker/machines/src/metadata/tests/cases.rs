@@ -171,7 +171,7 @@ fn describe(effect: &Effect) -> Option<String> {
         Effect::NodeUp(process) => format!("+ run {}.{}", process.node, process.incarnation),
         Effect::NodeDown(process) => format!("- run {}.{}", process.node, process.incarnation),
         Effect::NodeDrains(node) => format!("= node {node}"),
-        Effect::NodesChanged | Effect::SettingChanged(_) => return None,
+        Effect::NodesChanged | Effect::SettingChanged(_) | Effect::BindingsDropped(_) => return None,
     })
 }
 

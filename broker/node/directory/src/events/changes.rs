@@ -8,6 +8,7 @@ use warren_machines::metadata::{
 };
 use warren_model::name::{UserName, VhostName};
 use warren_model::types::Table;
+use warren_proto::NodeId;
 
 use super::{AUTHOR, Events, fields, fields_with, pid};
 
@@ -44,7 +45,7 @@ impl Changes {
 
     /// Reports the events of the changes that have led from the catalog `before` to the published one.
     pub fn report(&mut self, events: &Events, before: &Catalog) {
-        let (after, mut matched) = (&*events.view.catalog(), BTreeSet::new());
+        let (after, mut searched) = (&*events.view.catalog(), Searched::default());
         for (author, effects) in std::mem::take(&mut self.answered) {
             let author = match &author {
                 Author::User(name) => Some(name.as_str()),
@@ -52,7 +53,7 @@ impl Changes {
                 Author::Unknown => Some("unknown"),
                 Author::OtherNode => None,
             };
-            let mut reporter = Reporter { events, before, after, author, matched: &mut matched };
+            let mut reporter = Reporter { events, before, after, author, searched: &mut searched };
             effects.iter().for_each(|effect| reporter.effect(effect));
         }
     }
@@ -64,8 +65,15 @@ struct Reporter<'a> {
     after: &'a Catalog,
     /// `None`: another node publishes the events.
     author: Option<&'a str>,
-    /// The vhosts whose queues were searched for new policies.
-    matched: &'a mut BTreeSet<VhostName>,
+    searched: &'a mut Searched,
+}
+
+/// The parts of the two catalogs whose differences were reported already.
+#[derive(Default)]
+struct Searched {
+    nodes: bool,
+    /// The policies of these vhosts' queues.
+    policies: BTreeSet<VhostName>,
 }
 
 impl Reporter<'_> {
@@ -94,17 +102,31 @@ impl Reporter<'_> {
             Effect::QueueConfigured(queue) if queue.is_ended() && !had_ended(queue) => self.queue_deleted(queue),
             Effect::ExchangeDeclared(exchange) => self.publish_table("exchange.created", || exchange_fields(exchange)),
             Effect::ExchangeDeleted(exchange) => {
-                let Exchange { vhost, name, id, .. } = &**exchange;
-                // Its own bindings go without effects.
-                if self.before.exchange(vhost, name).is_some_and(|known| known.id == *id) {
-                    self.before.bindings_from(vhost, name).for_each(|binding| self.binding("binding.deleted", binding));
+                self.publish_table("exchange.deleted", || {
+                    fields(json!({"vhost": exchange.vhost, "name": exchange.name}))
+                });
+            }
+            Effect::BindingsDropped(all) => all.iter().for_each(|binding| self.binding("binding.deleted", binding)),
+            Effect::NodeUp(process) => self.node("node.up", process.node),
+            Effect::NodeDown(process) => self.node("node.down", process.node),
+            Effect::NodesChanged if !std::mem::replace(&mut self.searched.nodes, true) => {
+                for (key, one, other) in
+                    [("node.deleted", self.before, self.after), ("node.added", self.after, self.before)]
+                {
+                    one.nodes()
+                        .filter(|(node, _)| other.node(*node).is_none())
+                        .for_each(|(node, _)| self.node(key, node));
                 }
-                self.publish("exchange.deleted", json!({"vhost": vhost, "name": name}));
             }
             Effect::Bound { binding, .. } => self.binding("binding.created", binding),
             Effect::Unbound { binding, .. } => self.binding("binding.deleted", binding),
             _ => {}
         }
+    }
+
+    fn node(&self, key: &str, node: NodeId) {
+        let known = self.after.node(node).or_else(|| self.before.node(node));
+        self.publish(key, json!({"node": known.map(|node| &node.name)}));
     }
 
     fn queue_fields(&self, queue: &Queue) -> Table {
@@ -227,7 +249,7 @@ impl Reporter<'_> {
     fn policies_of_queues(&mut self, vhost: &VhostName) {
         let [updated, cleared] = ["queue.policy.updated", "queue.policy.cleared"];
         let is_wanted = self.author.is_some() && (self.events.wants(updated) || self.events.wants(cleared));
-        if !is_wanted || !self.matched.insert(vhost.clone()) {
+        if !is_wanted || !self.searched.policies.insert(vhost.clone()) {
             return;
         }
         for queue in self.after.queues(vhost) {

@@ -1,5 +1,6 @@
 use serde_json::json;
 use warren_machines::metadata::{Bind, Change, DeclareExchange, Destination, MetadataMachine, Request};
+use warren_model::exchange::Matcher;
 use warren_proto::machine::{Machine as _, Meta};
 use warren_proto::version;
 
@@ -14,8 +15,15 @@ fn events(is_enabled: bool, changes: &[Change]) -> Events {
         let meta = Meta { index, term: 1, time_ms: 1, version: version::LATEST };
         machine.apply(&meta, &change.encode(Request { node: 1, incarnation: 1, id: index }), &mut Vec::new());
     }
+    if let Some(exchange) = machine.catalog().exchange("v", EVENT_EXCHANGE) {
+        let mut matcher = Matcher::clone(&exchange.routes());
+        for binding in machine.catalog().bindings_from("v", EVENT_EXCHANGE) {
+            matcher.bind(&binding.routing_key, &Table::new(), &binding.target, binding.rank(exchange.kind));
+        }
+        exchange.publish_routes(matcher.into());
+    }
     view.publish(machine.catalog().clone());
-    Events::new(view, Settings { is_enabled, vhost: "v".into(), backlog_bytes_max: 10_000 })
+    Events::new(view, Settings { is_enabled, vhost: "v".into(), backlog_bytes_max: 20_000 })
 }
 
 #[test]
@@ -34,7 +42,7 @@ fn an_event_that_can_reach_no_queue_is_not_even_made() {
             vhost: "v".into(),
             source: EVENT_EXCHANGE.into(),
             destination: Destination::Exchange("by-fields".into()),
-            routing_key: "#".into(),
+            routing_key: "user.*".into(),
             arguments: Table::new(),
             session: SessionId::SYSTEM,
         }),
@@ -42,7 +50,7 @@ fn an_event_that_can_reach_no_queue_is_not_even_made() {
     for events in [events(true, &[]), events(true, &changes[..2]), events(false, &changes)] {
         events.publish("user.created", || unreachable!("nobody would get it"));
     }
-    assert!(events(true, &changes).wants("user.created"));
+    assert_eq!(["user.created", "queue.created"].map(|key| events(true, &changes).wants(key)), [true, false]);
 }
 
 #[test]

@@ -570,7 +570,7 @@ impl MetadataReplica {
                     self.rejoin();
                 }
             }
-            Effect::SettingChanged(_) => {}
+            Effect::SettingChanged(_) | Effect::BindingsDropped(_) => {}
             Effect::VhostDeleted(name) => self.close_connections(&Deleted::Vhost(name)),
             Effect::UserDeleted(name) => self.close_connections(&Deleted::User(name)),
         }

@@ -131,6 +131,15 @@ mod tests {
     }
 
     #[test]
+    fn in_amqp_1_0_an_event_is_durable_and_has_only_ascii_in_its_symbols() {
+        let event = Event::new("key", 1_500, fields(json!({"client_properties": {"é": 1}})));
+        let body = of(&event, EventProtocol::Amqp10).body;
+        let has = |part: &[u8]| body.windows(part.len()).any(|window| window == part);
+        assert!(has(b"\xa3\x17x-opt-client-properties") && has(b"\xa1\x02\xc3\xa9"), "{body:?}");
+        assert!(warren_model::amqp10::message::Incoming::read(&body).expect("valid").head.attributes.persistent);
+    }
+
+    #[test]
     fn a_field_that_grows_beyond_a_small_frame_is_left_out() {
         let table = fields(json!({"a": "\u{7f}".repeat(PROPERTIES_LEN_MAX / 2)}));
         let headers = headers(fields_with(json!({"name": "q"}), "arguments", table));

@@ -1,15 +1,18 @@
 //! Publishes the node's events to the event exchange. This is the shell of the [`Tracker`].
 //!
-//! It does not wait for confirms, so a slow queue delays no other, up to the limits of any publisher. Events wait while the node
-//! has no majority, and all but the urgent ones wait during an alarm.
+//! It does not wait for confirms, so a slow queue delays no other, up to the limits of any publisher. A queue that does not answer
+//! at all is left out until it does. Events wait while the node has no majority, and all but the urgent ones wait during an alarm.
 
-use std::collections::BTreeSet;
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::future::{OptionFuture, join_all};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
+use warren_cluster::GroupId;
 use warren_config::EventProtocol;
 use warren_directory::clock;
 use warren_directory::events::{CONNECTION_CLOSED, Event, Facts, Round, Tracker, count_dropped};
@@ -17,14 +20,15 @@ use warren_directory::metrics::METRICS;
 use warren_machines::metadata::{
     Catalog, Change, DescribeVhost, EVENT_EXCHANGE, NodeIncarnation, Outcome, TrackedConnection,
 };
-use warren_proto::record::SessionId;
+use warren_proto::record::{Command, SessionId};
 use warren_proto::version;
-use warren_session::internal::{Client, State};
+use warren_session::internal::{Client, Forwarded, Outgoing, Queues, State};
 use warren_session::session::host::Shared;
 use warren_session::session::{Confirm, NackCause};
 
 use super::{INTERVAL, message};
 use crate::Admin;
+use crate::one_shot::ask_queue;
 
 /// How often a node that stops checks whether its events are published.
 const FLUSH_POLL: Duration = Duration::from_millis(20);
@@ -42,6 +46,10 @@ struct Publisher {
     published: u64,
     /// The sequence numbers of those that have neither an ack nor a nack.
     unconfirmed: BTreeSet<u64>,
+    /// The queues that have let a publish time out and have not answered since, each with whether it is left out.
+    silent: Rc<RefCell<BTreeMap<GroupId, bool>>>,
+    /// The queues for which the client still holds such publishes. These count against its limits.
+    stuck: BTreeSet<GroupId>,
 }
 
 impl Admin {
@@ -79,6 +87,8 @@ impl Admin {
             client: None,
             published: 0,
             unconfirmed: BTreeSet::new(),
+            silent: Rc::default(),
+            stuck: BTreeSet::new(),
         };
         let (events, mut sweep_at) = (self.directory.events(), Instant::now());
         loop {
@@ -184,7 +194,7 @@ impl Publisher {
     fn close(&mut self) {
         count_dropped("unconfirmed", std::mem::take(&mut self.unconfirmed).len() as u64);
         self.tracker.on_lost(0..=u64::MAX);
-        (self.client, self.published) = (None, 0);
+        (self.client, self.published, self.stuck) = Default::default();
     }
 
     async fn publish(&mut self, events: Vec<Event>) {
@@ -192,44 +202,53 @@ impl Publisher {
             self.open().await;
         }
         for event in events {
-            let published = OptionFuture::from(
-                self.client.as_mut().map(async |client| client.publish(&message::of(&event, self.protocol)).await),
-            );
-            match published.await {
-                Some(Ok(_)) => {
+            match self.send(message::of(&event, self.protocol)).await {
+                Some(()) => {
                     self.published += 1;
                     self.unconfirmed.insert(self.published);
                     self.tracker.on_published(&event, self.published);
                 }
-                failed => {
-                    tracing::debug!(key = event.key, ?failed, "an event is not published");
-                    count_dropped("refused", 1);
-                }
+                None => count_dropped("refused", 1),
             }
             self.take_confirms();
         }
     }
 
+    async fn send(&mut self, mut message: Outgoing) -> Option<()> {
+        while !self.client.as_ref()?.has_room(message.body.len()).ok()? {
+            if self.left_out().iter().any(|group| self.stuck.contains(group)) {
+                self.close();
+                self.open().await;
+            } else {
+                self.client.as_ref()?.turned().await;
+                self.take_confirms();
+            }
+        }
+        // As a forwarded message, it is confirmed whatever single queues say, and their refusals are reported apart.
+        message.forwarded = Some(Forwarded { queues: Queues::Except(self.left_out()), ..Forwarded::default() });
+        let sent = self.client.as_mut()?.publish(&message).await;
+        sent.inspect_err(|refusal| tracing::debug!(reason = refusal.text, "an event is refused")).ok().map(drop)
+    }
+
+    fn left_out(&self) -> Vec<GroupId> {
+        self.silent.borrow().iter().filter(|(_, is_left_out)| **is_left_out).map(|(group, _)| *group).collect()
+    }
+
     fn take_confirms(&mut self) {
+        while let Some((number, cause)) = self.client.as_ref().and_then(|client| client.take(State::take_miss)) {
+            self.on_missed(number, cause);
+        }
         while let Some(confirm) = self.client.as_ref().and_then(|client| client.take(State::take_confirm)) {
             match confirm {
                 Confirm::Ack { tag, multiple } => {
                     let numbers = if multiple { 0..=tag } else { tag..=tag };
-                    METRICS
-                        .published_events
-                        .inc_by(self.unconfirmed.extract_if(numbers.clone(), |_| true).count() as u64);
+                    let count = self.unconfirmed.extract_if(numbers.clone(), |_| true).count();
+                    METRICS.published_events.inc_by(count as u64);
                     self.tracker.on_confirmed(numbers);
                 }
                 Confirm::Nack { tag, cause } => {
-                    self.unconfirmed.remove(&tag);
-                    count_dropped("nacked", 1);
-                    // To repeat an event for one queue that is full or down would flood all others with copies.
-                    match cause != NackCause::Unavailable(warren_machines::metadata::GROUP)
-                        && self.admin.view.lease().is_held()
-                    {
-                        true => self.tracker.on_confirmed(tag..=tag),
-                        false => self.tracker.on_lost(tag..=tag),
-                    }
+                    self.on_missed(tag, cause);
+                    self.tracker.on_confirmed(tag..=tag);
                 }
             }
         }
@@ -237,4 +256,33 @@ impl Publisher {
             self.close();
         }
     }
+
+    /// The end of a connection is not repeated for a queue that is full or left out. That would flood the others with copies.
+    fn on_missed(&mut self, number: u64, cause: NackCause) {
+        count_dropped("nacked", self.unconfirmed.remove(&number).into());
+        let NackCause::Unavailable(group) = cause else { return };
+        self.tracker.on_lost(number..=number);
+        self.stuck.insert(group);
+        if !self.silent.borrow().contains_key(&group) {
+            self.silent.borrow_mut().insert(group, false);
+            actix::spawn(probe(self.admin.clone(), group, Rc::clone(&self.silent)));
+        }
+    }
+}
+
+/// Asks a silent queue until it answers. It is only left out while the fault is its own, and not this node's.
+async fn probe(admin: Admin, group: GroupId, silent: Rc<RefCell<BTreeMap<GroupId, bool>>>) {
+    let has_lease = || admin.view.lease().is_held();
+    while let Some(queue) = admin.view.queue_by_group(group).filter(|queue| !queue.is_ended()) {
+        let had_lease = has_lease();
+        if ask_queue(Arc::clone(&admin.directory), group, &Command::Stat).await.is_some() {
+            break;
+        }
+        let is_left_out = had_lease && has_lease();
+        if silent.borrow_mut().insert(group, is_left_out) == Some(false) && is_left_out {
+            tracing::warn!(queue = %queue.resource(), "a queue gets no events until it answers again");
+        }
+        sleep(INTERVAL).await;
+    }
+    silent.borrow_mut().remove(&group);
 }

@@ -226,7 +226,13 @@ fn plugins_are_built_in_or_explicitly_enabled() {
             "WARNING - plugins currently enabled but missing: rabbitmq_tracing\n",
             Some("[rabbitmq_management,rabbitmq_tracing].\n"),
         ),
-        ("enable rabbitmq_mqtt", management, 0, "the event exchange start or stop", Some("[rabbitmq_management,rabbitmq_mqtt].\n")),
+        (
+            "enable rabbitmq_mqtt",
+            management,
+            0,
+            "the event exchange start or stop",
+            Some("[rabbitmq_management,rabbitmq_mqtt].\n"),
+        ),
         ("is_enabled rabbitmq_mqtt", Some("[rabbitmq_web_mqtt]."), 0, "is enabled", None),
         ("is_enabled rabbitmq_mqtt", None, 69, "is not enabled", None),
         (

@@ -259,7 +259,9 @@ impl Publisher {
 
     /// The end of a connection is not repeated for a queue that is full or left out. That would flood the others with copies.
     fn on_missed(&mut self, number: u64, cause: NackCause) {
-        count_dropped("nacked", self.unconfirmed.remove(&number).into());
+        if self.unconfirmed.remove(&number) && cause != NackCause::Deleted {
+            count_dropped("nacked", 1);
+        }
         let NackCause::Unavailable(group) = cause else { return };
         self.tracker.on_lost(number..=number);
         self.stuck.insert(group);

@@ -82,7 +82,7 @@ pub struct Events {
     history: Mutex<VecDeque<Summary>>,
     /// The ordinary events, and the [urgent](Event::is_urgent) ones. Each has the whole limit.
     backlogs: Mutex<[Backlog; 2]>,
-    /// Whether the start of a connection was dropped since the last [`Events::take_gap`].
+    /// See [`Events::note_gap`].
     has_gap: AtomicBool,
     /// Notified when the backlog has got an event.
     pub arrived: Notify,
@@ -173,7 +173,9 @@ impl Events {
         let (size, mut backlogs) = (event.size(), self.backlogs());
         let backlog = &mut backlogs[usize::from(event.is_urgent())];
         if backlog.bytes + size > self.settings.backlog_bytes_max {
-            self.has_gap.fetch_or(matches!(event.transition, Some(Transition::Opened(..))), Ordering::Relaxed);
+            if let Some(Transition::Opened(..)) = event.transition {
+                self.note_gap();
+            }
             if !std::mem::replace(&mut backlog.has_warned, true) {
                 tracing::warn!(bytes = backlog.bytes, "events are dropped, because too many wait to be published");
             }
@@ -199,7 +201,12 @@ impl Events {
         self.backlogs().iter().all(|backlog| backlog.events.is_empty())
     }
 
-    /// Whether the start of a connection was dropped since the last call.
+    /// Notes that a connection has started without an event.
+    pub fn note_gap(&self) {
+        self.has_gap.store(true, Ordering::Relaxed);
+    }
+
+    /// Whether that has happened since the last call.
     pub fn take_gap(&self) -> bool {
         self.has_gap.swap(false, Ordering::Relaxed)
     }

@@ -5,7 +5,7 @@
 //! ```
 //!
 //! So a connection that has ended and is still tracked may lack its last event. Its own node reports it, or, if that was
-//! given up, the metadata's leader. An end may be reported twice.
+//! given up, the metadata's leader. An end may be reported more than once.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -25,7 +25,7 @@ pub struct Tracker {
     process: NodeIncarnation,
     /// The connections whose end this node has published, by the sequence numbers of the publishes.
     unconfirmed: BTreeMap<u64, SessionId>,
-    /// Those whose end is confirmed, or is of interest to nobody.
+    /// Those whose end is confirmed. The next round removes them.
     finished: Vec<SessionId>,
 }
 
@@ -33,7 +33,7 @@ pub struct Tracker {
 pub struct Facts<'a> {
     pub catalog: &'a Catalog,
     pub now_ms: u64,
-    /// Whether a queue is bound for `connection.closed`.
+    /// Whether a binding matches `connection.closed`.
     pub is_bound: bool,
     /// Whether this node leads the metadata.
     pub leads: bool,

@@ -118,7 +118,8 @@ pub(super) fn report(protocol: &mut dyn Protocol, events: &Events) {
             }
             Activity::ConsumerStarted(consumer) => events.publish("consumer.created", || consumer_fields(*consumer)),
             Activity::ConsumerEnded(consumer) => events.publish("consumer.deleted", || consumer_fields(*consumer)),
-            Activity::Opened | Activity::Closed | Activity::ChannelOpened(_) | Activity::ChannelClosed(_) => {}
+            Activity::Opened => events.note_gap(),
+            Activity::Closed | Activity::ChannelOpened(_) | Activity::ChannelClosed(_) => {}
         }
     }
 }

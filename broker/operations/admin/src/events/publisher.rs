@@ -63,11 +63,9 @@ impl Admin {
         }
         if creates_vhost && catalog.vhost(vhost).is_none() {
             let defaults = self.info.rules.defaults(vhost);
+            let vhost = DescribeVhost { name: vhost.clone(), defaults, ..DescribeVhost::default() };
             // Another node may have been quicker.
-            drop(
-                self.submit(Change::AddVhost(DescribeVhost { name: vhost.clone(), defaults, ..Default::default() }))
-                    .await,
-            );
+            drop(self.submit(Change::AddVhost(vhost)).await);
         }
         if self.view.vhost_exists(vhost) && catalog.version() >= version::EVENTS {
             drop(self.submit(Change::DeclareEventExchange { vhost: vhost.clone() }).await);
@@ -98,7 +96,8 @@ impl Admin {
             }
             self.is_publishing_events.store(true, Ordering::Relaxed);
             publisher.take_confirms();
-            if self.view.lease().is_held() {
+            // Until the node is marked alive again, the metadata cannot tell its new sessions from those that were given up.
+            if self.view.lease().is_held() && self.view.catalog().node(process.node).is_some_and(|node| node.live) {
                 publisher.round(sweeps).await;
             }
             self.is_publishing_events.store(!publisher.unconfirmed.is_empty(), Ordering::Relaxed);
@@ -257,7 +256,8 @@ impl Publisher {
         }
     }
 
-    /// The end of a connection is not repeated for a queue that is full or left out. That would flood the others with copies.
+    /// The end of a connection is repeated if a queue has not answered, but not if one is full or left out. That would flood the
+    /// others with copies.
     fn on_missed(&mut self, number: u64, cause: NackCause) {
         if self.unconfirmed.remove(&number) && cause != NackCause::Deleted {
             count_dropped("nacked", 1);

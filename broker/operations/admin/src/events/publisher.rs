@@ -214,6 +214,8 @@ impl Publisher {
     }
 
     async fn send(&mut self, mut message: Outgoing) -> Option<()> {
+        // The session's own task has to run. `Client::publish` would let it, but then wait for room without watching the queues.
+        tokio::task::consume_budget().await;
         while !self.client.as_ref()?.has_room(message.body.len()).ok()? {
             if self.left_out().iter().any(|group| self.stuck.contains(group)) {
                 self.close();
@@ -225,8 +227,8 @@ impl Publisher {
         }
         // As a forwarded message, it is confirmed whatever single queues say, and their refusals are reported apart.
         message.forwarded = Some(Forwarded { queues: Queues::Except(self.left_out()), ..Forwarded::default() });
-        let sent = self.client.as_mut()?.publish(&message).await;
-        sent.inspect_err(|refusal| tracing::debug!(reason = refusal.text, "an event is refused")).ok().map(drop)
+        let sent = self.client.as_ref()?.update(|state| state.publish(&message));
+        sent.inspect_err(|refusal| tracing::debug!(reason = refusal.text, "an event is refused")).ok()
     }
 
     fn left_out(&self) -> Vec<GroupId> {

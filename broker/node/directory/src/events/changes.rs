@@ -106,7 +106,9 @@ impl Reporter<'_> {
                     fields(json!({"vhost": exchange.vhost, "name": exchange.name}))
                 });
             }
-            Effect::BindingsDropped(all) => all.iter().for_each(|binding| self.binding("binding.deleted", binding)),
+            Effect::BindingsDropped(all) if self.events.wants("binding.deleted") => {
+                all.iter().for_each(|binding| self.binding("binding.deleted", binding));
+            }
             Effect::NodeUp(process) => self.node("node.up", process.node),
             Effect::NodeDown(process) => self.node("node.down", process.node),
             Effect::NodesChanged if !std::mem::replace(&mut self.searched.nodes, true) => {

@@ -109,6 +109,24 @@ fn a_crashed_queue_can_be_deleted_and_declared_again() {
 }
 
 #[test]
+fn a_queue_that_crashes_while_it_is_deleted_is_deleted_unless_there_is_a_condition() {
+    // The command that deletes a queue names its user, and no other log entry does.
+    let cluster = Cluster::start_with(&[("WARREN_TEST_PANICS_ON", "rmq-cli")]);
+    let mut connection = publisher(&cluster, 0);
+    for queue in ["deleted", "kept"] {
+        connection.declare(queue, "quorum", PATIENCE).expect("it serves");
+    }
+    connection.close(PATIENCE).expect("it serves");
+    let said = ctl(&cluster, 1, &["delete_queue", "deleted"]);
+    assert!(said.contains("an unknown number of"), "{said}");
+    assert_eq!(state(&cluster, 1, "deleted"), Err("it is not listed".to_owned()));
+    refused(&cluster, 1, &["delete_queue", "kept", "--if-empty"], "can tell whether it is empty or unused");
+    await_crash(&cluster, 2, "kept");
+    refused(&cluster, 2, &["purge_queue", "kept"], "the queue has crashed");
+    cluster.finish();
+}
+
+#[test]
 fn a_transient_queue_that_crashes_is_deleted_and_its_publish_nacked() {
     let cluster = Cluster::start_with(&[("WARREN_TEST_PANICS_ON", POISON)]);
     let mut connection = publisher(&cluster, 0);

@@ -8,8 +8,10 @@ use warren_tests::amqp::method::{
 use warren_tests::amqp::shorthand::{bind, consume, delete, durable, exchange, exclusive, unbind, with};
 use warren_tests::amqp::wire::{Table, Value};
 use warren_tests::amqp::{Client, Login, PATIENCE, plain};
-use warren_tests::cluster::{Cluster, await_some, name};
+use warren_tests::cluster::{Cluster, NODES, await_some, name};
 use warren_tests::stomp;
+
+use crate::http_rules::{GUEST, ask};
 
 const EXCHANGE: &str = "amq.rabbitmq.event";
 
@@ -224,13 +226,40 @@ fn the_connections_of_dead_nodes_are_reported_as_closed() {
     cluster.finish();
 }
 
+#[test]
+fn changes_of_the_members_are_published_and_a_request_over_http_names_its_user() {
+    let mut cluster = start();
+    let mut events = Subscriber::new(&cluster.login(0), &["node.*", "maintenance.*", "vhost.*"]);
+    cluster.prepare_new(NODES);
+    let (file, api) = (cluster.file(NODES), cluster.tls_address(NODES));
+    let open = format!("[management]\nlisten = [{api:?}]");
+    let text = std::fs::read_to_string(&file).expect("it was written").replace("[management]\nlisten = []", &open);
+    std::fs::write(file, text).expect("the directory can be written");
+    cluster.configure(NODES, "cluster", "join = true");
+    cluster.configure(NODES, "events", "enabled = true");
+    cluster.start_node(NODES);
+    let node = name(NODES);
+    events.expect(&format!("node.added node={node}"));
+    let answer = ask(&api, "PUT /api/vhosts/v", &format!("host: localhost\r\n{GUEST}"), "");
+    assert!(answer.starts_with("HTTP/1.1 201"), "{answer}");
+    events.expect("vhost.created name=v by=guest");
+    for (command, key) in [("drain", "draining"), ("revive", "revived")] {
+        ctl(&cluster, NODES, command);
+        events.expect(&format!("maintenance.{key} node={node}"));
+    }
+    assert!(cluster.stop(NODES).success());
+    await_some("it can be forgotten", PATIENCE, || cluster.ctl_within(0, 40, &["forget_cluster_node", &node]));
+    events.expect(&format!("node.deleted node={node} by=rmq-cli"));
+    cluster.finish();
+}
+
 fn await_tracked(cluster: &Cluster, count: usize) {
     let line = format!("\nwarren_tracked_connections {count}\n");
     await_some(&line, PATIENCE, || metrics(cluster).contains(&line).then_some(()).ok_or_else(String::new));
 }
 
 fn metrics(cluster: &Cluster) -> String {
-    crate::http_rules::ask(&cluster.tls_address(0), "GET /metrics", "host: node", "")
+    ask(&cluster.tls_address(0), "GET /metrics", "host: node", "")
 }
 
 #[test]

@@ -8,7 +8,7 @@ use warren_proto::queue::{self, reply::Kind as Reply};
 use warren_proto::record::Command;
 
 use super::local::Replica;
-use super::one_shot::ask_queue;
+use super::one_shot::{NoReply, ask_queue};
 use super::{Admin, Failure, Rows, author};
 
 impl Admin {
@@ -47,8 +47,8 @@ impl Admin {
         if let Some(key) = message_group {
             return self.purge_message_group(&queue, key).await;
         }
-        match ask_queue(self.directory.clone(), queue.group, &Command::Purge).await {
-            Some(Reply::Purged(_)) => Ok(Vec::new()),
+        match ask_queue(self.directory.clone(), queue.group, &Command::Purge).await? {
+            Reply::Purged(_) => Ok(Vec::new()),
             _ => Err(Failure::unavailable()),
         }
     }
@@ -73,32 +73,37 @@ impl Admin {
         let is_left = |node: &u64| !catalog.is_gone(*node);
         let has_nobody = || queue.is_lost() || !queue.replicas().iter().any(is_left);
         let uncounted = || Ok(vec![json!({"messages": "an unknown number of"}).to_string()]);
-        if !queue.is_transient() && (has_nobody() || self.has_no_usable_replica(&queue).await) {
-            if delete.if_empty || delete.if_unused {
+        let discard = async || {
+            if if_empty || if_unused {
                 let text = format!("no replica of {} can tell whether it is empty or unused", queue.resource());
                 return Err(Failure::refused(text));
             }
             self.submit(Change::DiscardQueue { group: queue.group }).await?;
-            return uncounted();
+            uncounted()
+        };
+        if !queue.is_transient() && (has_nobody() || self.has_no_usable_replica(&queue).await) {
+            return discard().await;
         }
         if queue.is_hidden() {
             return Err(Failure::refused(format!("'{name}' in vhost '{vhost}' can only be deleted once it is lost")));
         }
         self.check_moved(vhost)?;
         match ask_queue(self.directory.clone(), queue.group, &Command::Delete(delete)).await {
-            Some(Reply::Deleted(deleted)) => {
+            Ok(Reply::Deleted(deleted)) => {
                 self.submit(Change::DeleteQueue { group: queue.group }).await?;
                 Ok(vec![json!({"messages": deleted.count}).to_string()])
             }
-            Some(Reply::DeleteRefused(refused)) => {
+            Ok(Reply::DeleteRefused(refused)) => {
                 let why = if refused.in_use { "in use" } else { "not empty" };
                 Err(Failure::refused(format!("queue '{name}' in vhost '{vhost}' {why}")))
             }
             // The queue's leader reports the deletion to the metadata too, and that news can overtake its reply.
-            None if self.view.catalog().queue_by_group(queue.group).is_none_or(|queue| queue.is_ended()) => {
+            Err(_) if self.view.catalog().queue_by_group(queue.group).is_none_or(|queue| queue.is_ended()) => {
                 self.submit(Change::DeleteQueue { group: queue.group }).await?;
                 uncounted()
             }
+            // The replicas crash one after the other, so the check above may have come too early.
+            Err(NoReply::Crashed) => discard().await,
             _ => Err(Failure::unavailable()),
         }
     }

@@ -347,7 +347,7 @@ impl Admin {
         let (catalog, replicas) = (self.view.catalog(), self.replicas_of(groups.clone()).await);
         for (group, stat) in groups.iter().zip(stats) {
             let Some(queue) = catalog.queue_by_group(*group) else { continue };
-            match stat.and_then(|_| leader_of(replicas.get(group)?)).map(|leader| leader.lengths.messages) {
+            match stat.ok().and_then(|_| leader_of(replicas.get(group)?)).map(|leader| leader.lengths.messages) {
                 Some(0) => {}
                 Some(count) => {
                     return Err(refused(format!("{} is in use here: it has {count} messages", queue.resource())));

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use tokio::sync::mpsc;
 use tokio::time::{interval, timeout};
+use warren_admin_api::{Cause, Failure};
 use warren_directory::directory::{Directory, SessionEvent};
 use warren_proto::queue::reply::Kind as Reply;
 use warren_proto::record::{BatchWriter, Command, Delivery, Events, SessionId};
@@ -15,10 +16,30 @@ const RESEND_INTERVAL: Duration = Duration::from_millis(500);
 /// How long to wait for the queue's reply to the operator's command.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Sends a command to the queue's leader on any node. Returns `None` on timeout, or if the queue is deleted meanwhile.
-pub(super) async fn ask_queue(directory: Arc<Directory>, group: u64, command: &Command<'_>) -> Option<Reply> {
+/// Why a queue has not replied.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum NoReply {
+    Deleted,
+    /// Most of its replicas have crashed, and stay down.
+    Crashed,
+    /// It has no leader that reaches a majority, or this node stops.
+    Unavailable,
+}
+
+impl From<NoReply> for Failure {
+    fn from(cause: NoReply) -> Self {
+        match cause {
+            NoReply::Deleted => Self::invalid("the queue was deleted meanwhile"),
+            NoReply::Crashed => Self::new(Cause::Unavailable, "the queue has crashed: resume it, or delete it"),
+            NoReply::Unavailable => Self::unavailable(),
+        }
+    }
+}
+
+/// Sends a command to the queue's leader on any node.
+pub(super) async fn ask_queue(directory: Arc<Directory>, group: u64, command: &Command<'_>) -> Result<Reply, NoReply> {
     let (reply, _) = ask_for_message(directory, group, command).await?;
-    Some(reply)
+    Ok(reply)
 }
 
 /// Like [`ask_queue`], for a command whose reply may come with a message.
@@ -26,27 +47,27 @@ pub(super) async fn ask_for_message(
     directory: Arc<Directory>,
     group: u64,
     command: &Command<'_>,
-) -> Option<(Reply, Option<Delivery>)> {
+) -> Result<(Reply, Option<Delivery>), NoReply> {
     let mut batch = BatchWriter::new(SessionId::SYSTEM, 1);
     batch.push(command);
     let has_reply = |events: &Events| events.replies.iter().any(|(_, reply)| reply.kind.is_some());
     let events = ask(directory, group, vec![batch], has_reply, REPLY_TIMEOUT).await?;
-    let reply = events.replies.into_iter().find_map(|(_, reply)| reply.kind)?;
-    Some((reply, events.deliveries.into_iter().next()))
+    let reply = events.replies.into_iter().find_map(|(_, reply)| reply.kind).ok_or(NoReply::Unavailable)?;
+    Ok((reply, events.deliveries.into_iter().next()))
 }
 
 /// Sends batches whose commands are numbered from 1, and waits until they are applied. Returns whether the queue has
-/// accepted all; `None` on timeout, or if the queue is deleted meanwhile.
+/// accepted all.
 pub(super) async fn apply(
     directory: Arc<Directory>,
     group: u64,
     batches: Vec<BatchWriter>,
     timeout: Duration,
-) -> Option<bool> {
-    let last_seq = batches.last()?.next_seq() - 1;
+) -> Result<bool, NoReply> {
+    let last_seq = batches.last().map_or(0, |batch| batch.next_seq() - 1);
     let is_applied = move |events: &Events| events.applied >= last_seq || !events.refused.is_empty();
     let events = ask(directory, group, batches, is_applied, timeout).await?;
-    Some(events.refused.is_empty())
+    Ok(events.refused.is_empty())
 }
 
 async fn ask(
@@ -55,7 +76,7 @@ async fn ask(
     batches: Vec<BatchWriter>,
     is_answer: impl Fn(&Events) -> bool + 'static,
     within: Duration,
-) -> Option<Events> {
+) -> Result<Events, NoReply> {
     // The task ends the session even if the caller has stopped waiting.
     let task = actix_rt::spawn(async move {
         let (events_tx, mut events_rx) = mpsc::unbounded_channel();
@@ -66,11 +87,12 @@ async fn ask(
             loop {
                 tokio::select! {
                     _ = resend.tick() => resend.reset(),
-                    event = events_rx.recv() => match event? {
-                        SessionEvent::Events(events) if is_answer(&events) => return Some(events),
+                    event = events_rx.recv() => match event.ok_or(NoReply::Unavailable)? {
+                        SessionEvent::Events(events) if is_answer(&events) => return Ok(events),
                         SessionEvent::Leader { leader: new, .. } => leader = new,
-                        SessionEvent::QueueGone { .. } | SessionEvent::QueueCrashed { .. } => return None,
-                        SessionEvent::Close { .. } => return None,
+                        SessionEvent::QueueGone { .. } => return Err(NoReply::Deleted),
+                        SessionEvent::QueueCrashed { .. } => return Err(NoReply::Crashed),
+                        SessionEvent::Close { .. } => return Err(NoReply::Unavailable),
                         // This session belongs to no user or vhost, and has no channels for direct replies.
                         _ => continue,
                     },
@@ -82,7 +104,7 @@ async fn ask(
         let answer = timeout(within, answer).await;
         directory.end_session_in(group, session);
         directory.close_session(session);
-        answer.ok()?
+        answer.unwrap_or(Err(NoReply::Unavailable))
     });
-    task.await.ok()?
+    task.await.unwrap_or(Err(NoReply::Unavailable))
 }

@@ -24,12 +24,12 @@ impl Admin {
             return Err(refused("Cannot peek into a stream"));
         }
         let get = Command::Get(queue::Get { no_ack: true, peek_position: position, is_acked_by_session: false });
-        match ask_for_message(self.directory.clone(), queue.group, &get).await {
-            Some((Reply::GetOk(_), Some(delivery))) => {
+        match ask_for_message(self.directory.clone(), queue.group, &get).await? {
+            (Reply::GetOk(_), Some(delivery)) => {
                 let message = Message::read(&delivery.payload).map_err(|_| refused("the message cannot be read"))?;
                 Ok(vec![json(&fields(&message, &delivery))])
             }
-            Some((Reply::GetEmpty(_), _)) => Err(refused("Target queue does not have a message at that position")),
+            (Reply::GetEmpty(_), _) => Err(refused("Target queue does not have a message at that position")),
             _ => Err(Failure::unavailable()),
         }
     }

@@ -70,8 +70,8 @@ impl Admin {
 
     /// Calls a queue's machine on any node, and returns its answer.
     pub async fn call_machine(&self, group: u64, request: &[u8]) -> Result<bytes::Bytes, Failure> {
-        match ask_queue(self.directory.clone(), group, &Command::Call { offset: 0, payload: &[], request }).await {
-            Some(Reply::Answer(answer)) => Ok(answer),
+        match ask_queue(self.directory.clone(), group, &Command::Call { offset: 0, payload: &[], request }).await? {
+            Reply::Answer(answer) => Ok(answer),
             _ => Err(Failure::unavailable()),
         }
     }

@@ -16,7 +16,8 @@ use warren_proto::record::{BatchWriter, Command, SessionId};
 
 use super::{STEP_TIMEOUT, keep, keep_vhost, listed, role, send};
 use crate::members::leader_of;
-use crate::{Admin, Failure, Rows, one_shot};
+use crate::one_shot::{self, NoReply};
+use crate::{Admin, Failure, Rows};
 
 /// The global parameter that names a cluster.
 const CLUSTER_NAME: &str = "cluster_name";
@@ -159,14 +160,16 @@ impl Admin {
         batches.push(batch);
         match one_shot::apply(self.directory.clone(), queue.group, batches, STEP_TIMEOUT).await {
             // A store answers an empty call once all nodes route by the subscriptions that it has got.
-            Some(true) if role(queue) == Role::Store => self.call_machine(queue.group, &[]).await.map(drop),
-            Some(true) => Ok(()),
-            Some(false) if role(queue) == Role::Stream => Err(failed(
+            Ok(true) if role(queue) == Role::Store => self.call_machine(queue.group, &[]).await.map(drop),
+            Ok(true) => Ok(()),
+            Ok(false) if role(queue) == Role::Stream => Err(failed(
                 Cause::Invalid,
                 "has got other messages meanwhile, so the offsets cannot be kept: delete it",
             )),
-            Some(false) => Err(failed(Cause::Invalid, "has refused a message")),
-            None => Err(failed(Cause::Unavailable, "has no leader that reaches its majority")),
+            Ok(false) => Err(failed(Cause::Invalid, "has refused a message")),
+            Err(NoReply::Deleted) => Err(failed(Cause::Invalid, "was deleted meanwhile")),
+            Err(NoReply::Crashed) => Err(failed(Cause::Unavailable, "has crashed")),
+            Err(NoReply::Unavailable) => Err(failed(Cause::Unavailable, "has no leader that reaches its majority")),
         }
     }
 }

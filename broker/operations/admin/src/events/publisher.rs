@@ -279,7 +279,7 @@ async fn probe(admin: Admin, group: GroupId, silent: Rc<RefCell<BTreeMap<GroupId
     let has_lease = || admin.view.lease().is_held();
     while let Some(queue) = admin.view.queue_by_group(group).filter(|queue| !queue.is_ended()) {
         let had_lease = has_lease();
-        if ask_queue(Arc::clone(&admin.directory), group, &Command::Stat).await.is_some() {
+        if ask_queue(Arc::clone(&admin.directory), group, &Command::Stat).await.is_ok() {
             break;
         }
         let is_left_out = had_lease && has_lease();

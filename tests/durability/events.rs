@@ -78,7 +78,15 @@ impl Subscriber {
     }
 }
 
-/// The first node serves its metrics at the address that is meant for TLS.
+/// Has the listener of this section of the node's options use the address that is meant for TLS.
+fn serve_http(cluster: &Cluster, node: usize, section: &str) {
+    let text = std::fs::read_to_string(cluster.file(node)).expect("it was written");
+    let open = format!("[{section}]\nlisten = [{:?}]", cluster.tls_address(node));
+    let text = text.replace(&format!("[{section}]\nlisten = []"), &open);
+    std::fs::write(cluster.file(node), text).expect("the directory can be written");
+}
+
+/// The first node serves its metrics.
 fn start() -> Cluster {
     let mut cluster = Cluster::prepare(&[]);
     for node in 0..3 {
@@ -86,9 +94,7 @@ fn start() -> Cluster {
         cluster.configure(node, "limits", "memory_high_watermark = \"400MiB\"");
         cluster.listen_for_stomp(node, "");
     }
-    let (file, open) = (cluster.file(0), format!("[prometheus]\nlisten = [{:?}]", cluster.tls_address(0)));
-    let text = std::fs::read_to_string(&file).expect("it was written").replace("[prometheus]\nlisten = []", &open);
-    std::fs::write(file, text).expect("the directory can be written");
+    serve_http(&cluster, 0, "prometheus");
     cluster.start_all();
     cluster
 }
@@ -231,16 +237,13 @@ fn changes_of_the_members_are_published_and_a_request_over_http_names_its_user()
     let mut cluster = start();
     let mut events = Subscriber::new(&cluster.login(0), &["node.*", "maintenance.*", "vhost.*"]);
     cluster.prepare_new(NODES);
-    let (file, api) = (cluster.file(NODES), cluster.tls_address(NODES));
-    let open = format!("[management]\nlisten = [{api:?}]");
-    let text = std::fs::read_to_string(&file).expect("it was written").replace("[management]\nlisten = []", &open);
-    std::fs::write(file, text).expect("the directory can be written");
+    serve_http(&cluster, NODES, "management");
     cluster.configure(NODES, "cluster", "join = true");
     cluster.configure(NODES, "events", "enabled = true");
     cluster.start_node(NODES);
     let node = name(NODES);
     events.expect(&format!("node.added node={node}"));
-    let answer = ask(&api, "PUT /api/vhosts/v", &format!("host: localhost\r\n{GUEST}"), "");
+    let answer = ask(&cluster.tls_address(NODES), "PUT /api/vhosts/v", &format!("host: localhost\r\n{GUEST}"), "");
     assert!(answer.starts_with("HTTP/1.1 201"), "{answer}");
     events.expect("vhost.created name=v by=guest");
     for (command, key) in [("drain", "draining"), ("revive", "revived")] {

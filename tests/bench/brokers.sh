@@ -8,6 +8,7 @@
 #   only Warren is measured. It has to pass SYNC_MS, READ_MS and LD_PRELOAD on to its nodes.
 #   If MQTT_BASE is set, its nodes also serve MQTT from that port on, with `mqtt.prefetch` set to MQTT_PREFETCH.
 #   If STOMP_BASE is set, they serve STOMP from that port on, and over WebSocket from 20 above it.
+#   If STREAM_BASE is set, they serve the stream protocol from that port on, and advertise the host localhost.
 # WARREN_BENCH_RABBITMQ_BASE (5681): another first port. MQTT_BASE is 10 above it, mosquitto's port 20, and STOMP_BASE 40.
 # WARREN_BIN: a directory with the program `warren` to use, instead of building it. An older program may not know today's
 #   options, so the directory `deploy` of its own commit may lie beside it.

@@ -4,7 +4,7 @@
 #   rabbitmq.sh start N     start node N again
 #   rabbitmq.sh ctl ARGS... rabbitmqctl, on node 1
 #   rabbitmq.sh down        kill all nodes, and delete their data
-# The environment: see brokers.sh.
+# The environment: see brokers.sh. MORE_PLUGINS, with commas, and the lines of MORE_SETTINGS are added on each node.
 set -euo pipefail
 
 TOP=$(cd "$(dirname "${BASH_SOURCE[0]}")/../.." && pwd)
@@ -27,10 +27,10 @@ ctl() { inside /usr/lib/rabbitmq/bin/rabbitmqctl -n "rabbit$1@localhost" "${@:2}
 
 # configure N OF
 configure() {
-  local n
+  local n plugins=rabbitmq_management,rabbitmq_consistent_hash_exchange
+  plugins+=${MQTT_BASE:+,rabbitmq_mqtt}${STOMP_BASE:+,rabbitmq_web_stomp}${STREAM_BASE:+,rabbitmq_stream,rabbitmq_stream_management}
   mkdir -p "$DIR/$1"
-  echo "[rabbitmq_management,rabbitmq_consistent_hash_exchange${MQTT_BASE:+,rabbitmq_mqtt}${STOMP_BASE:+,rabbitmq_web_stomp}]." \
-    >"$DIR/$1/enabled_plugins"
+  echo "[$plugins${MORE_PLUGINS:+,$MORE_PLUGINS}]." >"$DIR/$1/enabled_plugins"
   {
     echo "listeners.tcp.1 = 127.0.0.1:$((BASE + $1 - 1))"
     printf '%s\n' 'management.tcp.ip = 127.0.0.1' "management.tcp.port = $((10000 + BASE + $1 - 1))"
@@ -41,6 +41,9 @@ configure() {
       printf '%s\n' "mqtt.listeners.tcp.1 = 127.0.0.1:$((MQTT_BASE + $1 - 1))" "mqtt.prefetch = $MQTT_PREFETCH"
     [ -z "${STOMP_BASE:-}" ] || printf '%s\n' "stomp.listeners.tcp.1 = 127.0.0.1:$((STOMP_BASE + $1 - 1))" \
       'web_stomp.tcp.ip = 127.0.0.1' "web_stomp.tcp.port = $((STOMP_BASE + 20 + $1 - 1))"
+    [ -z "${STREAM_BASE:-}" ] ||
+      printf '%s\n' "stream.listeners.tcp.1 = 127.0.0.1:$((STREAM_BASE + $1 - 1))" 'stream.advertised_host = localhost'
+    echo "${MORE_SETTINGS:-}"
   } >"$DIR/$1/rabbitmq.conf"
 }
 

@@ -28,6 +28,7 @@
 # WARREN_WS_BASE (15682, or WARREN_HTTP_BASE + 10): the same for MQTT over WebSocket.
 # WARREN_STOMP_BASE: the first port for STOMP (61613, say). With TLS it is 10 higher, over WebSocket 20, with both 30.
 # Unset: no STOMP.
+# WARREN_STREAM_BASE: the first port for the stream protocol (5552, say). With TLS it is 10 higher. Unset: not served.
 # WARREN_TLS_BASE: the first port for clients with TLS (5671, say); a new cluster then has certificates in DIR/tls, asks
 # clients for theirs, and its nodes talk with TLS as well. Unset: no TLS.
 # WARREN_HTTPS_BASE (WARREN_METRICS_BASE + 10): the same for the HTTP API with TLS, which is there if WARREN_TLS_BASE is set.
@@ -46,7 +47,7 @@ if [ -f "$DIR/ports" ]; then
   while IFS='=' read -r name port; do [ -n "${!name:-}" ] || declare "$name=$port"; done <"$DIR/ports"
 fi
 PORTS=()
-for name in WARREN_{AMQP,CLUSTER,HTTP,METRICS,TLS,HTTPS,MQTT,MQTTS,WS,WSS,STOMP}_BASE; do
+for name in WARREN_{AMQP,CLUSTER,HTTP,METRICS,TLS,HTTPS,MQTT,MQTTS,WS,WSS,STOMP,STREAM}_BASE; do
   [ -n "${!name:-}" ] || continue
   if ! [[ ${!name} =~ ^[1-9][0-9]{0,4}$ ]] || [ "${!name}" -gt 65400 ]; then die "$name is ${!name}: a port up to 65400"; fi
   PORTS+=("$name=${!name}")
@@ -65,6 +66,7 @@ MQTTS_BASE=${WARREN_MQTTS_BASE:-$((MQTT_BASE == 1883 ? 8883 : MQTT_BASE + 10))}
 WS_BASE=${WARREN_WS_BASE:-$((HTTP_BASE + 10))}
 WSS_BASE=${WARREN_WSS_BASE:-$((HTTPS_BASE + 10))}
 STOMP_BASE=${WARREN_STOMP_BASE:-}
+STREAM_BASE=${WARREN_STREAM_BASE:-}
 # An existing cluster keeps its size.
 SIZE=$(compgen -G "$DIR/node*/warren.toml" | wc -l || true)
 if [ "$SIZE" -eq 0 ]; then
@@ -87,7 +89,8 @@ DRILL_MQTT_RATE=${WARREN_DRILL_RATE:-450}
 # These variables would override the nodes' configuration files.
 unset WARREN_NODE WARREN_NODE_NAME WARREN_NODE_DATA_DIR WARREN_NODE_ZONE WARREN_AMQP_LISTEN WARREN_MANAGEMENT_LISTEN WARREN_PROMETHEUS_LISTEN \
   WARREN_CLUSTER_NAME WARREN_CLUSTER_LISTEN WARREN_CLUSTER_SEEDS WARREN_CLUSTER_SECRET WARREN_CLUSTER_SECRET_FILE \
-  WARREN_MQTT_LISTEN WARREN_MQTT_WEBSOCKET_LISTEN WARREN_STOMP_LISTEN WARREN_STOMP_WEBSOCKET_LISTEN RABBITMQ_NODENAME
+  WARREN_MQTT_LISTEN WARREN_MQTT_WEBSOCKET_LISTEN WARREN_STOMP_LISTEN WARREN_STOMP_WEBSOCKET_LISTEN \
+  WARREN_STREAM_LISTEN RABBITMQ_NODENAME
 
 tls_port() { echo $((TLS_BASE + $1 - 1)); }
 http_port() { echo $((HTTP_BASE + $1 - 1)); }
@@ -100,6 +103,8 @@ ws_port() { echo $((WS_BASE + $1 - 1)); }
 wss_port() { echo $((WSS_BASE + $1 - 1)); }
 # stomp_port N [OFFSET]
 stomp_port() { echo $((STOMP_BASE + ${2:-0} + $1 - 1)); }
+# stream_port N [OFFSET]
+stream_port() { echo $((STREAM_BASE + ${2:-0} + $1 - 1)); }
 cluster_port() { echo $((CLUSTER_BASE + $1 - 1)); }
 zone_of() { [ -z "$ZONES" ] || echo "zone$((($1 - 1) % ZONES + 1))"; }
 file_of() { echo "$DIR/node$1/warren.toml"; }
@@ -191,6 +196,13 @@ websocket_listen = ["127.0.0.1:$(stomp_port "$n" 20)"]
 websocket_tls_listen = [$([ -z "$TLS_BASE" ] || echo "\"127.0.0.1:$(stomp_port "$n" 30)\"")]
 STOMP
 )
+$([ -z "$STREAM_BASE" ] || cat <<STREAM
+[stream]
+listen = ["127.0.0.1:$(stream_port "$n")"]
+tls_listen = [$([ -z "$TLS_BASE" ] || echo "\"127.0.0.1:$(stream_port "$n" 10)\"")]
+advertised_host = "localhost"
+STREAM
+)
 [management]
 listen = ["127.0.0.1:$(http_port "$n")"]
 tls_listen = [$([ -z "$TLS_BASE" ] || echo "\"127.0.0.1:$(https_port "$n")\"")]
@@ -230,6 +242,7 @@ check_ports() {
   check_port "$(ws_port "$1")" WARREN_WS_BASE
   local offset
   for offset in ${STOMP_BASE:+0 20 ${TLS_BASE:+10 30}}; do check_port "$(stomp_port "$1" "$offset")" WARREN_STOMP_BASE; done
+  for offset in ${STREAM_BASE:+0 ${TLS_BASE:+10}}; do check_port "$(stream_port "$1" "$offset")" WARREN_STREAM_BASE; done
   [ -n "$TLS_BASE" ] || return 0
   check_port "$(tls_port "$1")" WARREN_TLS_BASE
   check_port "$(https_port "$1")" WARREN_HTTPS_BASE
@@ -348,6 +361,12 @@ up() {
     [ -z "$TLS_BASE" ] || stomp+="  stomp+ssl://localhost:$(stomp_port "$n" 10)  wss://localhost:$(stomp_port "$n" 30)/ws"
     stomp+=$'\n'
   done
+  local stream=${STREAM_BASE:+$'The stream protocol (guest/guest), at any node:\n'}
+  for n in ${STREAM_BASE:+"${NODES[@]}"}; do
+    stream+="  rabbitmq-stream://localhost:$(stream_port "$n")"
+    [ -z "$TLS_BASE" ] || stream+="  rabbitmq-stream+tls://localhost:$(stream_port "$n" 10)"
+    stream+=$'\n'
+  done
   cat <<TEXT
 The cluster is ready. AMQP 0-9-1 and 1.0 (guest/guest), at any node:
 $(for n in "${NODES[@]}"; do echo "  amqp://guest:guest@127.0.0.1:$(amqp_port "$n")"; done)
@@ -355,7 +374,7 @@ $([ -z "$TLS_BASE" ] || for n in "${NODES[@]}"; do echo "  amqps://guest:guest@l
 MQTT 3.1, 3.1.1 and 5 (guest/guest, or no login), also over WebSocket, at any node:
 $(for n in "${NODES[@]}"; do echo "  mqtt://127.0.0.1:$(mqtt_port "$n")  ws://127.0.0.1:$(ws_port "$n")/ws"; done)
 $([ -z "$TLS_BASE" ] || for n in "${NODES[@]}"; do echo "  mqtts://localhost:$(mqtts_port "$n")  wss://localhost:$(wss_port "$n")/ws"; done)
-${stomp}Web console (guest/guest), and RabbitMQ's HTTP API below /api, at any node:
+${stomp}${stream}Web console (guest/guest), and RabbitMQ's HTTP API below /api, at any node:
 $(for n in "${NODES[@]}"; do echo "  http://127.0.0.1:$(http_port "$n")/"; done)
 $([ -z "$TLS_BASE" ] || for n in "${NODES[@]}"; do echo "  https://localhost:$(https_port "$n")/"; done)
 Metrics for Prometheus, of each node:

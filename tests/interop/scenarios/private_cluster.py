@@ -49,10 +49,13 @@ def make_certificate(who):
 
 
 class Cluster:
-    """A context manager. Its files are in the working directory; `options` adds to each node's configuration."""
+    """A context manager. Its files are in the working directory; `options` adds to each node's configuration.
 
-    def __init__(self, options):
-        self.options, self.processes = options, {}
+    An option's value may be a function of the node's IP address.
+    """
+
+    def __init__(self, options, nodes=NODES):
+        self.options, self.nodes, self.processes = options, nodes, {}
 
     def __enter__(self):
         with socket.socket() as probe:
@@ -60,7 +63,7 @@ class Cluster:
         run("ip", "link", "set", "lo", "up")
         make_certificate("ca")
         make_certificate("server")
-        self.start(*NODES)
+        self.start(*self.nodes)
         return self
 
     def __exit__(self, *_):
@@ -73,7 +76,7 @@ class Cluster:
                 "node.name": node_name(node),
                 "node.data_dir": os.path.abspath("data%d" % node),
                 "cluster.listen": host + ":7101",
-                "cluster.seeds": ["%s=127.0.0.%d:7101" % (node_name(seed), seed) for seed in NODES],
+                "cluster.seeds": ["%s=127.0.0.%d:7101" % (node_name(seed), seed) for seed in self.nodes],
                 "cluster.secret": "known only inside this namespace",
                 "amqp.listen": [host + ":5672"],
                 "tls.listen": [host + ":5671"] if "tls.cert_file" in self.options else [],
@@ -82,7 +85,7 @@ class Cluster:
                 "prometheus.listen": [host + ":15692"],
                 "tls.cert_file": os.path.abspath("server_certificate.pem"),
                 "tls.key_file": os.path.abspath("server_key.pem"),
-                **self.options,
+                **{key: value(host) if callable(value) else value for key, value in self.options.items()},
             }
             file = Path("node%d.toml" % node)
             file.write_text("".join("%s = %s\n" % (key, json.dumps(value)) for key, value in options.items()))

@@ -273,7 +273,7 @@ interop() {
 
 clients() {
   cluster_up clients
-  live python3 tests/interop/run.py --only '^(pika|amqp10 python|mqtt paho|stomp stomp.py|tutorial .*|example .*)$'
+  live python3 tests/interop/run.py --only '^(pika|amqp10 python|mqtt paho|stomp stomp.py|stream rstream|tutorial .*|example .*)$'
 }
 
 mqtt() {

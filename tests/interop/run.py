@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Stock AMQP, MQTT and STOMP clients against running brokers.
+"""Stock AMQP, MQTT, STOMP and stream clients against running brokers.
 
     run.py --amqp HOST:PORT[,HOST:PORT...] [--ctl COMMAND] [--only PATTERN] [--jobs N] [--dashboards DIRECTORY]
 
@@ -38,7 +38,7 @@ BUILD_LIMIT = 900
 # Cases of these kinds have the shared cluster to themselves: they use the same queue names, or kill a node.
 IN_TURN = ("tutorial", "scenario", "example")
 ANSIBLE = "ansible==12.3.0"
-GO_TOOLCHAIN = "golang.org/toolchain@v0.0.1-go1.24.4"
+GO_TOOLCHAIN = "golang.org/toolchain@v0.0.1-go1.25.3"
 # Crates whose own tests are run: name, version and SHA-256.
 RABBITMQADMIN = ("rabbitmqadmin", "2.35.0", "77e045d958ff1794375498073dd2f70ad34690d47c034d9436e41dfc302fdc6a")
 # The version that rabbitmqadmin needs. 0.93.0 has the same tests, and changes only an endpoint of Tanzu RabbitMQ.
@@ -141,6 +141,10 @@ def stomp_python():
     return python(HERE / "python" / "requirements-stomp.txt")
 
 
+def stream_python():
+    return python(HERE / "python" / "requirements-stream.txt")
+
+
 def node(name="node"):
     return cached("node", files(name), lambda target: call("npm", "ci", "--no-audit", "--no-fund", cwd=copied(name, target)))
 
@@ -150,9 +154,9 @@ def go():
 
 
 def recent_go():
-    """The command `go` in version 1.23 or later. Debian 12 has 1.19, which fetches a newer one as a module."""
+    """The command `go` in version 1.25 or later. Debian 12 has 1.19, which fetches a newer one as a module."""
     version, architecture = call("go", "env", "GOVERSION", "GOARCH").split()
-    if int(re.search(r"go1\.(\d+)", version)[1]) >= 23:
+    if int(re.search(r"go1\.(\d+)", version)[1]) >= 25:
         return "go"
 
     def build(target):
@@ -163,7 +167,7 @@ def recent_go():
         for manifest in list(target.rglob("_go.mod")):
             manifest.rename(manifest.with_name("go.mod"))
 
-    return cached("go-toolchain", [], build) / "bin" / "go"
+    return cached("go-toolchain-" + GO_TOOLCHAIN.rpartition("go")[2], [], build) / "bin" / "go"
 
 
 def watermill():
@@ -188,6 +192,18 @@ def amqp10_go():
     return cached("amqp10-go", files("amqp10/go"), build)
 
 
+def stream_go():
+    """A directory with a test program for each package of RabbitMQ's Go client for streams."""
+
+    def build(target):
+        copied("stream/go", target)
+        for package in ("stream", "ha", "integration_test"):
+            path = "github.com/rabbitmq/rabbitmq-stream-go-client/pkg/" + package
+            call(recent_go(), "test", "-c", "-vet=off", "-o", package + ".test", path, cwd=target)
+
+    return cached("stream-go", files("stream/go"), build)
+
+
 def mqtt_go():
     def build(target):
         call(recent_go(), "build", "-o", "client", ".", cwd=copied("mqtt/go", target))
@@ -205,6 +221,10 @@ def nestjs():
 
 def java(name="java"):
     return cached("java", files(name), lambda target: call("mvn", "-q", "-B", "process-classes", cwd=copied(name, target)))
+
+
+def stream_java():
+    return ["java", "-cp", "{0}/classes:{0}/dependency/*".format(java("stream/java") / "target"), "Streams"]
 
 
 def lapin():
@@ -360,6 +380,14 @@ def cases(ctl):
     yield Case("stomp stomp.py", script("stomp/stomp_client.py", stomp_python), environment=stomp)
     yield Case("stomp stompjs in chromium", lambda: ["node", node("stomp/node") / "browser.js"], environment=stomp)
 
+    def streams():
+        if not os.environ.get("WARREN_TEST_STREAM"):
+            raise CannotBuild("needs WARREN_TEST_STREAM and _STREAMS, the brokers' addresses for the stream protocol")
+        return {}
+
+    yield Case("stream rstream", script("stream/rstream_client.py", stream_python), environment=streams)
+    yield Case("stream java", stream_java, environment=streams)
+
     def nodes():
         if not os.environ.get("WARREN_TEST_NODES") or not os.environ.get("WARREN_TEST_AMQP"):
             raise CannotBuild("needs WARREN_TEST_NODES, a command that takes `kill N` and `start N`, and WARREN_TEST_AMQP")
@@ -433,6 +461,8 @@ def cases(ctl):
         yield Case("amqp10 " + name, lambda command=command: isolated("leaders_apart.py", *command()), 300, environment)
     yield Case("amqp10 operators", lambda: isolated("amqp10_operators.py", interpreter=amqp10_python), 300, warren)
     yield Case("amqp10 go", lambda: isolated("go_suite.py", amqp10_go()), 900, warren)
+    yield Case("stream go", lambda: isolated("stream_suites.py", "go", stream_go()), 1800, warren)
+    yield Case("stream node", lambda: isolated("stream_suites.py", "node", node("stream/node")), 900, warren)
 
     def apart(variables, command):
         return lambda: [new_python(), HERE / "scenarios" / "apart.py", *variables, "--", *command()]
@@ -577,11 +607,11 @@ def main():
             print("FAIL %s %.1fs\n%s" % (case.name, seconds, output), flush=True)
 
     # Isolated cases cannot disturb the shared cluster, so they run alongside the others, one at a time.
-    # Those of AMQP 1.0 mostly wait, so they have a thread of their own.
-    background, of_amqp10 = ThreadPoolExecutor(1), ThreadPoolExecutor(1)
+    # Those of AMQP 1.0 and of streams mostly wait, so they have a thread of their own.
+    background, waiting = ThreadPoolExecutor(1), ThreadPoolExecutor(1)
     try:
         pending = [
-            (of_amqp10 if case.name.startswith("amqp10") else background).submit(one, (index, case))
+            (waiting if case.name.startswith(("amqp10", "stream")) else background).submit(one, (index, case))
             for index, case in enumerate(chosen) if case.is_isolated()
         ]
         shared = [entry for entry in enumerate(chosen) if not entry[1].is_isolated()]
@@ -594,7 +624,7 @@ def main():
             future.result()
     finally:
         background.shutdown(cancel_futures=True)
-        of_amqp10.shutdown(cancel_futures=True)
+        waiting.shutdown(cancel_futures=True)
 
     counts = Counter(outcomes)
     not_run = ", %d not run" % counts["not run"] if counts["not run"] else ""

@@ -18,6 +18,8 @@ pub(crate) static ALL: &[Descriptor] = &[
     warren_mqtt::DESCRIPTOR,
     #[cfg(feature = "stomp")]
     warren_stomp::DESCRIPTOR,
+    #[cfg(feature = "stream")]
+    warren_stream::DESCRIPTOR,
 ];
 
 /// The protocols of AMQP's ports.

@@ -21,11 +21,12 @@ const IMPURE: [&str; 6] = ["actix", "tokio", "tonic", "rocksdb", "Instant", "Sys
 
 /// The pure modules outside [`CORES`], which must not contain [`IMPURE`]: the crate, the modules, and those of their
 /// submodules that are exempt because they are shells or edges.
-const PURE: [(&str, &str, &str); 8] = [
+const PURE: [(&str, &str, &str); 9] = [
     ("protocols/amqp091", "channel connection", ""),
     ("protocols/amqp10", "channel codec connection management", ""),
     ("protocols/mqtt", "codec connection inbox/machine store", "store/driver"),
     ("protocols/stomp", "codec connection destination message queue", ""),
+    ("protocols/stream", "arguments codec connection", ""),
     ("services/bridge", "leases port pump", ""),
     (
         "node/replicas",

@@ -62,6 +62,13 @@ pub mod backup {
     #![allow(clippy::all, clippy::allow_attributes_without_reason, unreachable_pub, reason = "generated code")]
     include!(concat!(env!("OUT_DIR"), "/warren.backup.rs"));
 
+    impl Part {
+        /// The number of its messages, with all those in bundles.
+        pub fn count(&self) -> u64 {
+            self.messages.iter().map(|message| u64::from(message.state.as_ref().map_or(1, |state| state.count()))).sum()
+        }
+    }
+
     /// Names the queue for the operator.
     impl std::fmt::Display for Queue {
         fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {

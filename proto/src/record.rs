@@ -13,12 +13,14 @@
 //!                        exchange:shortstr routing_key:shortstr properties_len:u32 properties body
 //! broadcast payload    = number:u64 publish-payload
 //! restore payload      = len:u32 queue.Restore publish-payload
+//! append payload       = len:u32 queue.Append publish-payload
 //! call payload         = len:u32 request [publish-payload]
 //! settle payload       = outcome:u8 (first:u64 len:u32)*
 //! events               = group:u64 recovery_epoch:u64 term:u64 applied:u64 credit:u32
 //!                        refused:u32 (first:u64 len:u32)*  replies:u32 (seq:u64 len:u32 queue.Reply)*
 //!                        deliveries:u32 (consumer:u32 delivery_id:u64 seq:u64 get_seq:u64 flags:u8
-//!                                        acquired:u32 failed:u32 len:u32 publish-payload)*
+//!                                        acquired:u32 failed:u32 len:u32 (publish-payload | chunk))*
+//! chunk                = first:u64 messages:u32 entries:u16 time_ms:u64 last:u64 entry*
 //! ```
 //!
 //! A session encodes a batch once. The bytes then travel unchanged to the queue's leader and into its log.
@@ -55,6 +57,13 @@ impl queue::Resync {
     /// The session that asks for the resync.
     pub fn session(&self) -> SessionId {
         SessionId { node: self.node, incarnation: self.incarnation, id: self.id }
+    }
+}
+
+impl queue::Restore {
+    /// How many messages the record stands for.
+    pub fn count(&self) -> u32 {
+        self.messages.unwrap_or(1)
     }
 }
 
@@ -117,6 +126,7 @@ const KIND_MESSAGES_LOST: u8 = 29;
 const KIND_CHANGE_BACKUP: u8 = 30;
 const KIND_PARTS_LOST: u8 = 31;
 const KIND_ROOM: u8 = 33;
+const KIND_APPEND: u8 = 34;
 
 /// How a consumer's session settles messages that were delivered to it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -227,6 +237,8 @@ pub enum Format {
     Amqp10 = 1,
     /// MQTT. The properties are what the publisher has said besides its topic, and the body is its payload.
     Mqtt = 2,
+    /// Several messages for a stream, as the stream protocol has them. Only a stream stores this, and no consumer gets it.
+    Bundle = 3,
 }
 
 /// A message that a session sends to a queue. Its body is in parts that follow each other.
@@ -333,6 +345,7 @@ impl<'a> Stored<'a> {
             0 => Format::Amqp091,
             1 => Format::Amqp10,
             2 => Format::Mqtt,
+            3 => Format::Bundle,
             _ => return Err(Error::Invalid("format")),
         };
         let flags = take_u8(rest, "publish flags")?;
@@ -428,7 +441,16 @@ pub enum Command<'a> {
         /// What the queue knew about the message.
         state: queue::Restore,
     },
-    /// A request to a protocol's own machine.
+    /// Adds a bundle of messages to a stream.
+    Append {
+        /// Where the publish payload starts, as in [`Command::Publish`].
+        offset: u32,
+        /// The publish payload, whose format is [`Format::Bundle`].
+        payload: &'a [u8],
+        /// What the stream has to know without reading it.
+        append: queue::Append,
+    },
+    /// A request to a stream, or to a protocol's own machine.
     Call {
         /// Where the publish payload starts, as in [`Command::Publish`].
         offset: u32,
@@ -553,12 +575,20 @@ pub fn split_batches(mut payload: Bytes) -> impl Iterator<Item = Bytes> {
 /// Finds all publish payloads in a log entry's payload. Returns the offset and length of each, in bytes, in order.
 /// Ignores what cannot be decoded.
 pub fn publishes(payload: &[u8]) -> impl Iterator<Item = (u32, u32)> {
+    counted_publishes(payload).map(|(offset, len, _)| (offset, len))
+}
+
+/// The same with the number of messages in each.
+pub fn counted_publishes(payload: &[u8]) -> impl Iterator<Item = (u32, u32, u32)> {
     let commands = batches(payload).flatten().flat_map(|batch| batch.commands().flatten());
     commands.filter_map(|command| {
-        let (Command::Publish { offset, payload } | Command::Restore { offset, payload, .. }) = command else {
-            return None;
+        let (offset, payload, messages) = match command {
+            Command::Publish { offset, payload } => (offset, payload, 1),
+            Command::Restore { offset, payload, state } => (offset, payload, state.count()),
+            Command::Append { offset, payload, append } => (offset, payload, append.messages),
+            _ => return None,
         };
-        Some((offset, u32::try_from(payload.len()).ok()?))
+        Some((offset, u32::try_from(payload.len()).ok()?, messages))
     })
 }
 
@@ -655,28 +685,21 @@ impl<'a> Commands<'a> {
             take_u64(&mut payload, "broadcast")?;
         }
         let invalid = |what| move |_| Error::Invalid(what);
+        let end = self.offset;
+        let start_of = |last: &[u8]| u32::try_from(end - last.len()).map_err(|_| Error::Invalid("entry over 4 GiB"));
         Ok(match kind {
-            KIND_PUBLISH | KIND_BROADCAST => Command::Publish {
-                offset: u32::try_from(self.offset - payload.len()).map_err(|_| Error::Invalid("entry over 4 GiB"))?,
-                payload,
-            },
+            KIND_PUBLISH | KIND_BROADCAST => Command::Publish { offset: start_of(payload)?, payload },
             KIND_RESTORE => {
-                let state = take_long(&mut payload, "restore")?;
-                Command::Restore {
-                    offset: u32::try_from(self.offset - payload.len())
-                        .map_err(|_| Error::Invalid("entry over 4 GiB"))?,
-                    payload,
-                    state: queue::Restore::decode(state).map_err(invalid("restore"))?,
-                }
+                let state = queue::Restore::decode(take_long(&mut payload, "restore")?).map_err(invalid("restore"))?;
+                Command::Restore { offset: start_of(payload)?, payload, state }
+            }
+            KIND_APPEND => {
+                let append = queue::Append::decode(take_long(&mut payload, "append")?).map_err(invalid("append"))?;
+                Command::Append { offset: start_of(payload)?, payload, append }
             }
             KIND_CALL => {
                 let request = take_long(&mut payload, "request")?;
-                Command::Call {
-                    offset: u32::try_from(self.offset - payload.len())
-                        .map_err(|_| Error::Invalid("entry over 4 GiB"))?,
-                    payload,
-                    request,
-                }
+                Command::Call { offset: start_of(payload)?, payload, request }
             }
             KIND_SETTLE => {
                 let outcome = Outcome::decode(take_u8(&mut payload, "outcome")?)?;
@@ -786,6 +809,7 @@ fn take_range(rest: &mut &[u8]) -> Result<NumberRange> {
 }
 
 mod broadcast;
+mod chunk;
 mod events;
 mod exit;
 mod peek;
@@ -796,6 +820,7 @@ mod tests;
 mod writer;
 
 pub use self::broadcast::{Part, PayloadId, messages, parts};
+pub use self::chunk::ChunkHead;
 pub use self::events::{Delivery, Events};
 pub use self::exit::Exit;
 pub use self::peek::{may_be_throttled, only_acknowledges, only_settles, peek, peek_read, reads_ready_messages};

@@ -289,6 +289,7 @@ impl NodeProcess {
                 name: format!("node-{id}"),
                 address: format!("node-{id}:1"),
                 zone: options.zone_of(id).filter(|_| mutation != Some(Mutation::HidesZones)).unwrap_or_default(),
+                advertised: Default::default(),
             },
             reconciler: options.reconciler,
             alarms: alarms.clone(),

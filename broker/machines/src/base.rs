@@ -343,7 +343,7 @@ impl Base {
 
     /// Notes that the cluster uses at least this format version. A command can show that before the entries do, if its sender
     /// has heard of the switch before the leader.
-    fn require_version(&mut self, version: u16) {
+    pub(crate) fn require_version(&mut self, version: u16) {
         self.version = self.version.max(version);
     }
 

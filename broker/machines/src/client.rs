@@ -187,6 +187,8 @@ struct Consumer {
     attached: Option<Attached>,
     /// The prefetch limit; 0: none.
     prefetch: u32,
+    /// Whether its deliveries are chunks of a stream.
+    has_chunks: bool,
     /// The position and credit of a stream consumer, once it has started.
     reader: Option<StreamReader>,
     credit: Credit,
@@ -423,6 +425,7 @@ impl QueueClient {
                 lost: 0,
                 attached: None,
                 prefetch: attach.prefetch,
+                has_chunks: attach.chunk_bytes > 0,
                 reader: None,
                 credit: Credit::new(attach),
                 is_requeuing: false,

@@ -52,6 +52,7 @@ pub use self::placement::{BulkPlacer, place, place_hidden_queue, place_replicas}
 pub use self::policy::{ApplyTo, Definition, EffectivePolicies, Policies, Policy, SetPolicy};
 pub use self::queue_rules::QueueRules;
 pub use self::refusal::{Reason, Refusal};
+pub use self::super_streams::SuperStream;
 pub use self::view::{Catalog, Unroutable, View};
 
 mod apply;
@@ -81,6 +82,7 @@ pub mod reconciler;
 mod refusal;
 mod requests;
 mod snapshot;
+mod super_streams;
 mod view;
 
 /// The id of the Raft group that replicates the metadata.

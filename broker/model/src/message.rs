@@ -17,6 +17,7 @@ use crate::types::short_str::LEN_MAX;
 use crate::types::{Properties, PropertySummary, Table, Value, encoding, with_headers};
 
 pub mod annotations;
+pub mod bundle;
 pub mod content;
 pub mod deduplication;
 pub mod format;

@@ -18,6 +18,7 @@ use warren_cluster::log::reader::Reader;
 use warren_cluster::log::writer::Writer;
 use warren_cluster::transport::{self, GrpcTransport, Peer, Transport};
 use warren_config::Config;
+use warren_config::listeners::Listener;
 use warren_directory::alarms::{Alarms, Bounds};
 use warren_directory::budget::{Budget, NodeMemory};
 use warren_directory::directory::Directory;
@@ -213,6 +214,7 @@ impl Node {
                 name: name.clone(),
                 address: own.to_string(),
                 zone: config.node.zone.clone(),
+                advertised: config.listeners().iter().filter_map(Listener::advertisement).collect(),
             },
             reconciler: config.cluster.reconciler(),
             alarms: alarms.clone(),

@@ -6,7 +6,7 @@ use super::{broker, sources, words};
 
 /// Before you raise this, see whether the session can do the work itself.
 const METHODS_MAX: usize = 52;
-const PROTOCOLS: &str = "protocols/amqp091 protocols/amqp10 protocols/mqtt protocols/stomp";
+const PROTOCOLS: &str = "protocols/amqp091 protocols/amqp10 protocols/mqtt protocols/stomp protocols/stream";
 
 #[test]
 fn a_protocol_sees_few_methods_of_the_session() {

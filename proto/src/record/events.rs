@@ -17,7 +17,8 @@ pub struct Delivery {
     pub consumer: u32,
     /// The number of this delivery to the consumer, counted from 1 without gaps; 0 for a basic.get.
     pub delivery_id: u64,
-    /// The message's sequence number in its queue, by which settlements refer to it. In a stream, the message's offset.
+    /// The message's sequence number in its queue, by which settlements refer to it. In a stream, the message's offset;
+    /// for a chunk, that of the first message that the consumer has asked for.
     pub seq: u64,
     /// For a basic.get, the sequence number of the command that this answers. For a stream, the offset at which the
     /// consumer's previous delivery left off, so that the session can detect a missed delivery. Otherwise 0.
@@ -31,7 +32,7 @@ pub struct Delivery {
     pub acquired: u32,
     /// How many earlier deliveries of the message failed.
     pub failed: u32,
-    /// The publish payload; [`Stored::decode`](super::Stored::decode) reads it.
+    /// The publish payload; [`Stored::decode`](super::Stored::decode) reads it. Or a [chunk](super::ChunkHead).
     pub payload: Bytes,
 }
 

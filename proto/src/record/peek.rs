@@ -1,9 +1,9 @@
 //! What a queue's leader needs to know about a batch before it decodes the whole batch.
 
 use super::{
-    BATCH_HEADER_LEN, Command, KIND_BROADCAST, KIND_DELETE, KIND_EARLY_RECEIPTS, KIND_END_HANDOVER, KIND_GET,
-    KIND_GRANT, KIND_MODIFY, KIND_PUBLISH, KIND_PURGE, KIND_REPLIES_RECEIVED, KIND_RESTORE, KIND_SETTLE, KIND_STAT,
-    Outcome, Result, SessionId, Stored, batches, take_long, take_u8, take_u32, take_u64,
+    BATCH_HEADER_LEN, Command, KIND_APPEND, KIND_BROADCAST, KIND_DELETE, KIND_EARLY_RECEIPTS, KIND_END_HANDOVER,
+    KIND_GET, KIND_GRANT, KIND_MODIFY, KIND_PUBLISH, KIND_PURGE, KIND_REPLIES_RECEIVED, KIND_RESTORE, KIND_SETTLE,
+    KIND_STAT, Outcome, Result, SessionId, Stored, batches, take_long, take_u8, take_u32, take_u64,
 };
 use crate::queue;
 
@@ -19,7 +19,8 @@ pub fn peek(bytes: &[u8]) -> (SessionId, u32) {
         })
     }();
     let mut count = bytes.get(32..36).unwrap_or_default();
-    let publishes = matches!(bytes.get(BATCH_HEADER_LEN), Some(&(KIND_PUBLISH | KIND_BROADCAST | KIND_RESTORE)));
+    let publishes =
+        matches!(bytes.get(BATCH_HEADER_LEN), Some(&(KIND_PUBLISH | KIND_BROADCAST | KIND_RESTORE | KIND_APPEND)));
     (session.unwrap_or_default(), if publishes { take_u32(&mut count, "command count").unwrap_or(0) } else { 0 })
 }
 

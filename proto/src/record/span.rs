@@ -3,8 +3,8 @@
 use std::ops::Range;
 
 use super::{
-    Batch, COMMAND_HEADER_LEN, KIND_BROADCAST, KIND_CALL, KIND_PUBLISH, KIND_RESTORE, batches, take_long, take_u8,
-    take_u64,
+    Batch, COMMAND_HEADER_LEN, KIND_APPEND, KIND_BROADCAST, KIND_CALL, KIND_PUBLISH, KIND_RESTORE, batches, take_long,
+    take_u8, take_u64,
 };
 
 /// Where a command lies in its entry's payload.
@@ -25,7 +25,9 @@ impl<'a> Batch<'a> {
             let (kind, mut payload) = (take_u8(&mut rest, "command kind").ok()?, take_long(&mut rest, "command").ok()?);
             let broadcast = (kind == KIND_BROADCAST).then(|| take_u64(&mut payload, "broadcast").ok()).flatten();
             let has_message = match kind {
-                KIND_RESTORE | KIND_CALL => take_long(&mut payload, "request").is_ok() && !payload.is_empty(),
+                KIND_RESTORE | KIND_APPEND | KIND_CALL => {
+                    take_long(&mut payload, "request").is_ok() && !payload.is_empty()
+                }
                 _ => kind == KIND_PUBLISH || broadcast.is_some(),
             };
             let command = start..end - rest.len();

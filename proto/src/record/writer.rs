@@ -4,11 +4,12 @@ use bytes::{Bytes, BytesMut};
 use prost::Message as _;
 
 use super::{
-    BATCH_HEADER_LEN, COMMAND_HEADER_LEN, Command, KIND_ATTACH, KIND_CALL, KIND_CANCEL, KIND_CHANGE_BACKUP,
-    KIND_CONFIGURE, KIND_DELETE, KIND_EARLY_RECEIPTS, KIND_END_HANDOVER, KIND_ENTRIES_LOST, KIND_FENCED, KIND_GET,
-    KIND_GRANT, KIND_LEASE, KIND_MESSAGES_LOST, KIND_MODIFY, KIND_NODE_DOWN, KIND_NODE_UNREACHABLE, KIND_PARTS_LOST,
-    KIND_PUBLISH, KIND_PURGE, KIND_READ, KIND_REMOVE_DEAD_LETTERS, KIND_REPLIES_RECEIVED, KIND_RESTORE, KIND_ROOM,
-    KIND_SESSION_DOWN, KIND_SETTLE, KIND_STAT, KIND_TICK, KIND_WRITTEN, NumberRange, Outcome, Publish, SessionId,
+    BATCH_HEADER_LEN, COMMAND_HEADER_LEN, Command, KIND_APPEND, KIND_ATTACH, KIND_CALL, KIND_CANCEL,
+    KIND_CHANGE_BACKUP, KIND_CONFIGURE, KIND_DELETE, KIND_EARLY_RECEIPTS, KIND_END_HANDOVER, KIND_ENTRIES_LOST,
+    KIND_FENCED, KIND_GET, KIND_GRANT, KIND_LEASE, KIND_MESSAGES_LOST, KIND_MODIFY, KIND_NODE_DOWN,
+    KIND_NODE_UNREACHABLE, KIND_PARTS_LOST, KIND_PUBLISH, KIND_PURGE, KIND_READ, KIND_REMOVE_DEAD_LETTERS,
+    KIND_REPLIES_RECEIVED, KIND_RESTORE, KIND_ROOM, KIND_SESSION_DOWN, KIND_SETTLE, KIND_STAT, KIND_TICK, KIND_WRITTEN,
+    NumberRange, Outcome, Publish, SessionId,
 };
 use crate::buffer::Append;
 use crate::queue;
@@ -91,6 +92,14 @@ impl BatchWriter {
         }
     }
 
+    /// Adds a publish payload behind bytes that say more about it.
+    fn described(&mut self, kind: u8, description: &[u8], payload: &[u8]) {
+        self.header(kind, 4 + description.len() + payload.len());
+        self.bytes.put_u32_le(description.len() as u32);
+        self.bytes.extend_from_slice(description);
+        self.bytes.extend_from_slice(payload);
+    }
+
     /// Adds any other command.
     ///
     /// # Panics
@@ -98,19 +107,9 @@ impl BatchWriter {
     /// On `Publish` and `Settle`, which have methods of their own.
     pub fn push(&mut self, command: &Command<'_>) {
         match command {
-            Command::Restore { payload, state, .. } => {
-                let len = state.encoded_len();
-                self.header(KIND_RESTORE, 4 + len + payload.len());
-                self.bytes.put_u32_le(len as u32);
-                state.encode(&mut self.bytes).expect("a BytesMut grows as needed");
-                self.bytes.extend_from_slice(payload);
-            }
-            Command::Call { payload, request, .. } => {
-                self.header(KIND_CALL, 4 + request.len() + payload.len());
-                self.bytes.put_u32_le(request.len() as u32);
-                self.bytes.extend_from_slice(request);
-                self.bytes.extend_from_slice(payload);
-            }
+            Command::Restore { payload, state, .. } => self.described(KIND_RESTORE, &state.encode_to_vec(), payload),
+            Command::Append { payload, append, .. } => self.described(KIND_APPEND, &append.encode_to_vec(), payload),
+            Command::Call { payload, request, .. } => self.described(KIND_CALL, request, payload),
             Command::Room(size) => {
                 self.header(KIND_ROOM, 4);
                 self.bytes.put_u32_le(*size);

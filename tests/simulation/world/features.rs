@@ -28,6 +28,7 @@ pub(super) fn run(seed: u64, mutation: Option<Mutation>, verbose: bool) -> Resul
     options.mix = Mix { requeue: random.below(20), reject: random.below(30), discard: random.below(50) };
     let mut shrink = |bound, small: [u32; 2]| *random.pick(&[bound, small[0], small[1]]);
     options.bounds = Bounds {
+        names_max: Bounds::DEFAULT.names_max,
         expired_max: shrink(options.bounds.expired_max as u32, [2, 10]) as usize,
         dead_letters_throttled: shrink(options.bounds.dead_letters_throttled, [2, 10]),
         dead_letters_max: shrink(options.bounds.dead_letters_max, [15, 50]),

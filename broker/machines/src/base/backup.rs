@@ -20,7 +20,7 @@ use crate::backup::{BACKUPS_MAX, BackupState, Position};
 const MESSAGE_BYTES: usize = 128;
 
 /// The publish payload beside a state that has no message: all its fields are empty.
-const NO_MESSAGE: Bytes = Bytes::from_static(&[0; 8]);
+pub(crate) const NO_MESSAGE: Bytes = Bytes::from_static(&[0; 8]);
 
 #[derive(Clone, Debug)]
 pub(crate) struct BackupSnapshot {
@@ -68,10 +68,9 @@ impl OpenPart {
 
     /// `next` is [`Position::index`] of the next part, if there is one.
     pub(crate) fn finish(&mut self, next: Option<u64>) -> (Part, Option<Position>) {
-        let position =
-            Position { messages: self.position.messages + self.messages.len() as u64, index: next.unwrap_or(0) };
-        let messages = std::mem::replace(self, Self::at(position)).messages;
-        (Part { messages, ..Part::default() }, next.map(|_| position))
+        let part = Part { messages: std::mem::take(&mut self.messages), ..Part::default() };
+        *self = Self::at(Position { messages: self.position.messages + part.count(), index: next.unwrap_or(0) });
+        (part, next.map(|_| self.position))
     }
 }
 
@@ -268,7 +267,7 @@ impl BackupReader for ListReader {
     }
 }
 
-pub(crate) fn span(payload: &Bytes, start: u32, len: u32) -> Option<Bytes> {
+fn span(payload: &Bytes, start: u32, len: u32) -> Option<Bytes> {
     let part = payload.get(start as usize..)?.get(..len as usize)?;
     Some(payload.slice_ref(part))
 }

@@ -16,6 +16,8 @@ pub struct Bounds {
     pub window: u32,
     /// The same in bytes. All targets together may have twice as much.
     pub window_bytes: u32,
+    /// A stream knows this many producers' names, and as many stored offsets. It forgets those that were written longest ago.
+    pub names_max: usize,
 }
 
 impl Bounds {
@@ -25,6 +27,7 @@ impl Bounds {
         dead_letters_max: 1_000_000,
         window: 8_192,
         window_bytes: 4 << 20,
+        names_max: 100_000,
     };
 }
 

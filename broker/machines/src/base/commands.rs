@@ -62,7 +62,9 @@ pub(crate) fn repeat_reply(
 ) -> bool {
     let base = machine.base();
     match command {
-        Command::Publish { payload, .. } | Command::Restore { payload, .. } => return Stored::decode(payload).is_ok(),
+        Command::Publish { payload, .. } | Command::Restore { payload, .. } | Command::Append { payload, .. } => {
+            return Stored::decode(payload).is_ok();
+        }
         Command::Call { request, .. } => return machine.answer_call(slot, seq, request, out),
         Command::Written(_) | Command::Grant(_) | Command::RepliesReceived(_) => {}
         Command::Get(_) | Command::Purge | Command::Stat if base.ended => {}
@@ -161,6 +163,7 @@ pub(crate) fn cancel_consumers<M: Rules>(
     out: &mut Vec<Effect>,
     settle: impl FnOnce(&mut M, bool),
 ) {
+    machine.dismiss(slots);
     let base = machine.base_mut();
     let (attached, may_end) = (base.consumers.len(), base.may_auto_delete());
     let are_removed = base.consumers.cancel(slots);

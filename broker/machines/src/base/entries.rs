@@ -149,6 +149,8 @@ fn apply_command(
             .map(|message| !ended && recent_keys::publish(machine, slot, &message, out)),
         Command::Restore { offset, payload, state } => arrival(index, batch, offset, payload)
             .map(|message| !ended && backup::restore_message(machine, &message, &state)),
+        Command::Append { offset, payload, append } => arrival(index, batch, offset, payload)
+            .and_then(|bundle| (ended || machine.append(&bundle, &append)).then_some(!ended)),
         Command::Call { offset, payload, request } => match arrival(index, batch, offset, payload) {
             None if !payload.is_empty() => None,
             _ if ended => Some(false),

@@ -57,7 +57,7 @@ pub(crate) fn apply_partial(
 /// Whether a salvage applies this command of a session. A call must name no message by its number.
 #[inline]
 pub(crate) fn is_salvaged(command: &Command<'_>) -> bool {
-    matches!(command, Command::Publish { .. } | Command::Restore { .. } | Command::Call { .. })
+    matches!(command, Command::Publish { .. } | Command::Restore { .. } | Command::Append { .. } | Command::Call { .. })
 }
 
 fn end_salvage(machine: &mut impl MessageMachine, out: &mut Vec<Effect>) {

@@ -92,6 +92,11 @@ pub trait Rules: Any + Debug + Send + Sync {
         false
     }
 
+    /// Takes a session's bundle in. Returns false if it is malformed, or the machine has no use for bundles.
+    fn append(&mut self, bundle: &Arrival<'_>, append: &queue::Append) -> bool {
+        false
+    }
+
     /// Applies and answers a [`Command::Call`]. `slot` is `None` for one of the leader. Returns `None` if the request is
     /// malformed, and false to refuse it as a publish is refused.
     fn call(
@@ -150,6 +155,9 @@ pub trait Rules: Any + Debug + Send + Sync {
 
     /// Precedes the start of a consumer of the session in this slot.
     fn admit(&mut self, slot: u32, attach: &mut queue::Attach) {}
+
+    /// Precedes the end of the consumers in these slots.
+    fn dismiss(&mut self, consumers: &[u32]) {}
 
     /// Settles all messages of a holder.
     fn release(&mut self, holder: Holder<'_>, outcome: Outcome) {}

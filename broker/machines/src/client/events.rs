@@ -265,9 +265,7 @@ impl QueueClient {
                 if let Some(consumer_state) = self.consumers.get_mut(&consumer) {
                     let leader = (events.recovery_epoch, events.term);
                     consumer_state.attached = Some(Attached { leader, seq });
-                    consumer_state.reader = attached.offset.map(|offset| {
-                        StreamReader::new(offset, consumer_state.prefetch, consumer_state.credit.is_link)
-                    });
+                    consumer_state.reader = attached.offset.map(|offset| StreamReader::new(offset, consumer_state));
                 }
             }
             (RequestKind::Attach(consumer), _) => {

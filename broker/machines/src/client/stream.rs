@@ -7,9 +7,9 @@
 use std::collections::VecDeque;
 
 use warren_proto::queue;
-use warren_proto::record::Delivery;
+use warren_proto::record::{ChunkHead, Delivery};
 
-use super::{PendingResync, QueueClient};
+use super::{Consumer, PendingResync, QueueClient};
 
 /// How many bytes leaders may send ahead of what was written to the client's socket, for all readers of a connection.
 /// Each reader may exceed its share by one message.
@@ -50,6 +50,7 @@ pub(super) struct StreamReader {
     /// The reader's position: the next message that it accepts has at least this stream offset.
     position: u64,
     prefetch: u64,
+    has_chunks: bool,
     /// Link credit, which takes the place of the prefetch limit and the settlements.
     link: Option<queue::Grant>,
     /// Whether the leader was not sent `link` yet.
@@ -71,10 +72,12 @@ pub(super) struct StreamReader {
 }
 
 impl StreamReader {
-    pub(super) fn new(position: u64, prefetch: u32, is_link: bool) -> Self {
+    pub(super) fn new(position: u64, consumer: &Consumer) -> Self {
+        let is_link = consumer.credit.is_link;
         Self {
             position,
-            prefetch: if is_link { WINDOW_MAX } else { u64::from(prefetch).max(1) },
+            prefetch: if is_link { WINDOW_MAX } else { u64::from(consumer.prefetch).max(1) },
+            has_chunks: consumer.has_chunks,
             link: is_link.then(queue::Grant::default),
             has_new_link_credit: false,
             accepted: 0,
@@ -97,15 +100,22 @@ impl StreamReader {
     /// same position, and retention has dropped the first message in between, it sends another message with the same
     /// delivery number.
     pub(super) fn has_passed(&self, delivery: &Delivery) -> bool {
-        delivery.seq < self.position
+        self.end_of(delivery) <= self.position
     }
 
-    /// Accepts a delivery if no message is missing before it; returns whether it was accepted. The caller has checked
-    /// its number, and that the message is new.
+    /// The offset after a delivery's last message.
+    #[inline]
+    fn end_of(&self, delivery: &Delivery) -> u64 {
+        let head = self.has_chunks.then(|| ChunkHead::read(&delivery.payload)).flatten();
+        head.map_or(delivery.seq + 1, |head| head.end())
+    }
+
+    /// Accepts a delivery if no message is missing before it, and none of its messages was accepted before: two leaders may
+    /// cut their chunks differently. Returns whether it was accepted. The caller has checked its number.
     pub(super) fn accept(&mut self, delivery: &Delivery) -> bool {
-        let follows = delivery.get_seq <= self.position;
+        let follows = (delivery.get_seq..=delivery.seq).contains(&self.position);
         if follows {
-            self.position = delivery.seq + 1;
+            self.position = self.end_of(delivery);
             self.accepted += 1;
             let len = delivery.payload.len();
             self.bytes += len as u64;

@@ -26,6 +26,7 @@ pub(super) fn apply(catalog: &mut Catalog, meta: &Meta, payload: &[u8], out: &mu
         let id = (meta.index << ID_BITS) | used;
         used += match change {
             Ok(Change::Bootstrap(_) | Change::AddVhost(_) | Change::SetMigration { .. }) => VHOST_IDS,
+            Ok(Change::All(ref changes)) => changes.len().max(1) as u64,
             _ => 1,
         };
         let outcome = if catalog.requests.first_time(request) {
@@ -87,6 +88,22 @@ fn repeated(catalog: &Catalog, change: &Change) -> Result<Outcome, Refusal> {
 fn perform(edit: Edit<'_>, change: Change) -> Result<Outcome, Refusal> {
     edit.catalog.check_not_migrating(&change)?;
     perform_allowed(edit, change)
+}
+
+/// Each of the changes has an id of its own.
+fn perform_all(edit: Edit<'_>, changes: Vec<Change>) -> Result<(), Refusal> {
+    let (mut catalog, mut out) = (edit.catalog.clone(), Vec::new());
+    for (mut change, id) in changes.into_iter().zip(edit.id..) {
+        let declares = matches!(change, Change::DeclareExchange(_) | Change::DeclareQueue(_) | Change::Bind(_));
+        if !declares && !matches!(change, Change::DeleteExchange(_) | Change::DeleteQueue { .. }) {
+            return Err(Refusal::Malformed("a change that cannot be made with others"));
+        }
+        nodes::omit_forgotten(&catalog, &mut change);
+        perform(Edit { catalog: &mut catalog, out: &mut out, id }, change)?;
+    }
+    *edit.catalog = catalog;
+    edit.out.append(&mut out);
+    Ok(())
 }
 
 fn perform_allowed(Edit { catalog, out, id }: Edit<'_>, change: Change) -> Result<Outcome, Refusal> {
@@ -223,6 +240,11 @@ fn make(mut edit: Edit<'_>, change: Change) -> Result<Outcome, Refusal> {
         }
         Change::QueueMoved { group, placement_epoch } => moves::queue_moved(edit, group, placement_epoch),
         Change::NoOp => {}
+        Change::Advertise { process, addresses } => {
+            let known = edit.catalog.nodes.get_mut(&process.node).filter(|known| known.process == process);
+            known.into_iter().for_each(|known| Arc::make_mut(known).advertised.clone_from(&addresses));
+        }
+        Change::All(changes) => perform_all(edit, changes)?,
         Change::DeclareEventExchange { vhost } => {
             if !edit.catalog.space(&vhost)?.exchanges.contains_key(EVENT_EXCHANGE) {
                 let name = EVENT_EXCHANGE.into();
@@ -475,6 +497,7 @@ fn node_up(mut edit: Edit<'_>, announcement: Announcement) {
     // An earlier `NodeUp` of this incarnation may arrive again. It must not decrease `sessions_from`.
     let earlier = known.as_ref().filter(|known| known.process == process);
     let sessions_from = earlier.map_or(0, |known| known.sessions_from).max(sessions_from);
+    let advertised = earlier.map(|known| known.advertised.clone()).unwrap_or_default();
     let is_known = known.as_ref().is_some_and(|known| known.name == name && known.address == address);
     if !is_known {
         edit.out.push(Effect::NodesChanged);
@@ -498,6 +521,7 @@ fn node_up(mut edit: Edit<'_>, announcement: Announcement) {
             joined,
             version,
             sessions_from,
+            advertised,
         }),
     );
     if process.incarnation > 0 {

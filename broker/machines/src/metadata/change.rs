@@ -1,5 +1,7 @@
 //! The commands of the metadata machine. These types are also the format of its log: see `codec.rs`.
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
 use warren_model::exchange;
 use warren_model::message::deduplication;
@@ -221,6 +223,13 @@ pub enum Change {
         added: Vec<(SessionId, TrackedConnection)>,
         removed: Vec<SessionId>,
     },
+    /// Sets the addresses that this incarnation tells clients, by the names of its listeners.
+    Advertise {
+        process: NodeIncarnation,
+        addresses: BTreeMap<String, (String, u16)>,
+    },
+    /// Makes all these changes in their order, or none. They declare, bind or delete exchanges and queues.
+    All(Vec<Change>),
     /// Changes nothing. Once it is applied on the proposer's node, that node has all changes that were committed before
     /// it was proposed.
     NoOp,
@@ -249,6 +258,7 @@ impl Change {
                 | Self::BridgeLease { .. }
                 | Self::SessionEnded { .. }
                 | Self::TrackConnections { .. }
+                | Self::All(_)
         )
     }
 
@@ -288,6 +298,8 @@ impl Change {
                 set.definition.keys().map(|key| policy_key_since(key)).fold(version::FIRST, u16::max)
             }
             Self::DeclareEventExchange { .. } | Self::TrackConnections { .. } => version::EVENTS,
+            Self::Advertise { .. } => version::STREAM_PROTOCOL,
+            Self::All(changes) => changes.iter().map(Self::since).fold(version::STREAM_PROTOCOL, u16::max),
             // No `_` arm, so that whoever adds a kind of change has to state which log format version introduces it.
             Self::Bootstrap(_)
             | Self::AddVhost(_)

@@ -104,6 +104,7 @@ pub(super) fn join(
         // node must support.
         version: edit.catalog.version(),
         sessions_from: 0,
+        advertised: Default::default(),
     };
     edit.catalog.nodes.insert(node, Arc::new(joined));
     edit.out.push(Effect::NodesChanged);

@@ -2,6 +2,7 @@
 //!
 //! Those that derive `Serialize` are stored as they are: see `codec.rs`.
 
+use std::collections::BTreeMap;
 use std::collections::BTreeSet;
 use std::{fmt, sync::Arc};
 
@@ -652,6 +653,9 @@ pub struct Node {
     pub version: u16,
     /// This incarnation's sessions with numbers below this one have ended.
     pub sessions_from: u64,
+    /// The hosts and ports at which clients reach this incarnation, by the names of those listeners whose protocol tells them.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub advertised: BTreeMap<String, (String, u16)>,
 }
 
 /// A node that was removed for good.

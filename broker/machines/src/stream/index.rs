@@ -18,11 +18,12 @@ use std::mem::size_of;
 use std::ops::Range;
 
 use bytes::Bytes;
+use warren_model::message::bundle;
 use warren_proto::queue::{MessagesLost, StreamFrom, stream_from::At};
-use warren_proto::record::{NumberRange, is_in_hole, publishes};
+use warren_proto::record::{NumberRange, counted_publishes, is_in_hole, publishes};
 
-use crate::base::snapshot::{NUMBER_MAX, are_ascending};
-use crate::base::{Config, LogRef};
+use crate::base::snapshot::{Error, NUMBER_MAX, Reader, Writer, are_ascending};
+use crate::base::{Config, LogRef, TREE_ENTRY};
 
 /// The number of log indexes that a chunk can span, since it has one bit for each.
 const CHUNK_SPAN: u64 = u64::BITS as u64;
@@ -83,6 +84,34 @@ impl Chunk {
     }
 }
 
+/// A publish payload in a log entry that is part of the stream: one message, or a bundle.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Span {
+    /// Where it is in the entry's payload, in bytes. The length is 0 if it is lost.
+    pub start: u32,
+    pub len: u32,
+    /// How many offsets the entry's earlier spans take, and how many this one does.
+    pub before: u64,
+    pub messages: u32,
+    /// How many of a bundle's first messages were duplicates. They are not among `messages`.
+    duplicates: u32,
+}
+
+impl Span {
+    /// How many offsets the entry's spans take up to and including this one.
+    #[inline]
+    pub fn after(&self) -> u64 {
+        self.before + u64::from(self.messages)
+    }
+
+    /// The publish payload without the duplicates, from the payload of the entry in which the span was found.
+    #[inline]
+    pub fn payload(&self, entry: &Bytes) -> Bytes {
+        let whole = entry.slice(self.start as usize..self.start as usize + self.len as usize);
+        if self.duplicates == 0 { whole } else { bundle::without_first(&whole, self.duplicates) }
+    }
+}
+
 /// The number of messages that retention has dropped.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Dropped {
@@ -98,6 +127,8 @@ struct CurrentEntry {
     index: u64,
     /// The byte offsets of the accepted messages' publish payloads in the entry, ascending.
     accepted: Vec<u32>,
+    /// The number of offsets that they take.
+    messages: u64,
     /// The original time of the last accepted message, if it comes from a backup.
     restored_ms: Option<u64>,
     bytes: u64,
@@ -123,6 +154,12 @@ pub struct Stream {
     missing: BTreeMap<u64, u64>,
     /// The ranges that no replica has of the payloads of these entries.
     holes: BTreeMap<u64, Vec<Range<usize>>>,
+    /// How many of a bundle's first messages were duplicates, by its entry's index and its place in that entry.
+    #[serde(skip)]
+    duplicates: BTreeMap<(u64, u32), u32>,
+    /// How many messages of the last bundle follow its first one; 0 if the last message is in no bundle.
+    #[serde(skip)]
+    last_rest: u32,
     #[serde(skip)]
     current: CurrentEntry,
     #[serde(skip)]
@@ -133,13 +170,18 @@ impl Stream {
     /// The offset of the oldest message; [`Stream::next`] if the stream is empty.
     #[inline]
     pub fn first(&self) -> u64 {
-        self.chunks.front().map_or(self.next - self.current.accepted.len() as u64, |chunk| chunk.first_offset)
+        self.chunks.front().map_or(self.next - self.current.messages, |chunk| chunk.first_offset)
     }
 
     /// The offset that the next message gets.
     #[inline]
     pub fn next(&self) -> u64 {
         self.next
+    }
+
+    /// The offset of the last message, or of the first one in its bundle; [`Stream::next`] if the stream is empty.
+    pub fn last(&self) -> u64 {
+        self.next.saturating_sub(1 + u64::from(self.last_rest)).max(self.first())
     }
 
     /// The number of messages.
@@ -163,7 +205,10 @@ impl Stream {
     /// Approximate memory use in bytes.
     pub(super) fn memory(&self) -> usize {
         let skipped: usize = self.skipped.values().map(|ranges| ranges.len() * size_of::<NumberRange>()).sum();
-        size_of::<Self>() + self.chunks.capacity() * size_of::<Chunk>() + skipped
+        size_of::<Self>()
+            + self.chunks.capacity() * size_of::<Chunk>()
+            + skipped
+            + self.duplicates.len() * TREE_ENTRY * 2
     }
 
     pub(super) fn open(&mut self, index: u64) {
@@ -171,24 +216,28 @@ impl Stream {
         self.current.index = index;
     }
 
-    /// Adds a message from the entry that is being applied.
+    /// Adds a publish payload of the entry that is being applied. It has `messages`, at least one, after its `duplicates`.
     #[inline]
-    pub(super) fn append(&mut self, log_ref: LogRef) {
+    pub(super) fn append(&mut self, log_ref: LogRef, messages: u32, duplicates: u32) {
         self.current.accepted.push(log_ref.offset);
+        self.current.messages += u64::from(messages);
         self.current.bytes += u64::from(log_ref.len);
         self.current.restored_ms = None;
-        self.next += 1;
+        (self.next, self.last_rest) = (self.next + u64::from(messages), messages - 1);
+        if duplicates > 0 {
+            self.duplicates.insert((log_ref.index, log_ref.offset), duplicates);
+        }
     }
 
-    /// Adds a message from a backup. Returns false unless it can keep its offset: it is the first message that the
-    /// stream ever gets, or follows the last one.
-    pub(super) fn append_restored(&mut self, log_ref: LogRef, offset: u64, time_ms: u64) -> bool {
-        if self.next == 0 && offset < u64::MAX / 2 {
+    /// Adds one from a backup. Returns false unless it can keep its offset: it is the first that the stream ever gets, or
+    /// follows the last one.
+    pub(super) fn append_restored(&mut self, log_ref: LogRef, messages: u32, offset: u64, time_ms: u64) -> bool {
+        if self.next == 0 && offset < u64::MAX / 4 {
             (self.next, self.segment_start) = (offset, offset);
         }
         let is_next = offset == self.next;
         if is_next {
-            self.append(log_ref);
+            self.append(log_ref, messages, 0);
             self.current.restored_ms = Some(time_ms);
         }
         is_next
@@ -217,7 +266,7 @@ impl Stream {
             self.skipped.insert(index, skipped);
         }
         let bytes = std::mem::take(&mut self.current.bytes);
-        let first_offset = self.next - self.current.accepted.len() as u64;
+        let first_offset = self.next - std::mem::take(&mut self.current.messages);
         self.current.accepted.clear();
         let starts_segment = self.segment_bytes >= config.settings.segment_bytes.unwrap_or(SEGMENT_BYTES);
         if starts_segment {
@@ -268,6 +317,7 @@ impl Stream {
         {
             first.remove();
         }
+        self.duplicates = self.duplicates.split_off(&(chunk.end_index(), 0));
         if self.chunks.len() * 4 < self.chunks.capacity() {
             self.chunks.shrink_to(self.chunks.len() * 2);
         }
@@ -279,11 +329,21 @@ impl Stream {
         chunk.last_ms.checked_add(config.settings.age_max_ms?)
     }
 
+    /// Drops the chunks that end at or before this offset. Returns how many messages they had.
+    pub(super) fn truncate(&mut self, before: u64) -> u64 {
+        let len = self.len();
+        while self.chunks.front().is_some_and(|chunk| chunk.first_offset + self.chunk_len(0) <= before) {
+            self.drop_first_chunk();
+        }
+        len - self.len()
+    }
+
     /// Removes all messages.
     pub(super) fn clear(&mut self) {
         while !self.chunks.is_empty() {
             self.drop_first_chunk();
         }
+        self.duplicates.clear();
         self.current = CurrentEntry { index: self.current.index, ..CurrentEntry::default() };
         self.segment_start = self.next;
         self.segment_bytes = 0;
@@ -300,14 +360,14 @@ impl Stream {
                     chunk.first_offset
                 }
                 // Messages of the current entry are not in a chunk yet; their time is `now_ms`.
-                None if time_ms <= now_ms => self.next - self.current.accepted.len() as u64,
+                None if time_ms <= now_ms => self.next - self.current.messages,
                 None => self.next,
             }
         };
         let offset = match from.and_then(|from| from.at) {
             None | Some(At::Next(_)) => self.next,
             Some(At::First(_)) => self.first(),
-            Some(At::Last(_)) => self.next.saturating_sub(1).max(self.first()),
+            Some(At::Last(_)) => self.last(),
             Some(At::Offset(offset)) => offset.max(self.first()),
             Some(At::TimeMs(time_ms)) => not_before(time_ms),
             Some(At::AgeMs(age_ms)) => not_before(now_ms.saturating_sub(age_ms)),
@@ -370,7 +430,7 @@ impl Stream {
 
     /// The number of offsets in the chunk at this position.
     fn chunk_len(&self, at: usize) -> u64 {
-        let end = self.next - self.current.accepted.len() as u64;
+        let end = self.next - self.current.messages;
         self.chunks.get(at + 1).map_or(end, |next| next.first_offset) - self.chunks[at].first_offset
     }
 
@@ -382,7 +442,8 @@ impl Stream {
         let count = |at: usize| {
             let (chunk, mut messages) = (self.chunks[at], self.chunk_len(at));
             for index in chunk.indexes().filter(|index| lost.binary_search(index).is_err() && !self.is_lost(*index)) {
-                messages -= self.message_spans(index, &read(index)?).iter().filter(|(_, len)| *len > 0).count() as u64;
+                let intact = self.message_spans(index, &read(index)?).into_iter().filter(|span| span.len > 0);
+                messages -= intact.map(|span| u64::from(span.messages)).sum::<u64>();
             }
             Some(MessagesLost { index: chunk.first_index, messages })
         };
@@ -412,28 +473,34 @@ impl Stream {
         (rest.collect(), chunks.next().map_or(self.next, |next| next.first_offset))
     }
 
-    /// Finds the stream's messages in the payload of the log entry at `index`. Returns `(offset in the payload,
-    /// length)` of each, in bytes, in the order of their stream offsets. A lost message keeps its offset, and has length 0.
-    pub fn message_spans(&self, index: u64, payload: &[u8]) -> Vec<(u32, u32)> {
-        let mut spans = self.accepted_spans(index, payload);
-        if let Some(holes) = self.holes.get(&index) {
-            let is_lost = |(at, len): &&mut (u32, u32)| is_in_hole(holes, *at as usize..*at as usize + *len as usize);
-            spans.iter_mut().filter(is_lost).for_each(|(_, len)| *len = 0);
-        }
-        spans
-    }
-
-    fn accepted_spans(&self, index: u64, payload: &[u8]) -> Vec<(u32, u32)> {
-        let Some(skipped) = self.skipped.get(&index) else {
-            return publishes(payload).collect();
-        };
+    /// Finds the stream's messages in the payload of the log entry at `index`, in the order of their offsets. Lost ones keep
+    /// their offsets.
+    pub fn message_spans(&self, index: u64, payload: &[u8]) -> Vec<Span> {
+        let skipped = self.skipped.get(&index).map_or(&[][..], Vec::as_slice);
         let is_accepted = |at: u64| {
             let before = skipped.partition_point(|range| range.first <= at);
-            let range = before.checked_sub(1).map(|last| skipped[last]);
-            range.is_none_or(|range| at - range.first >= u64::from(range.len))
+            skipped[..before].last().is_none_or(|range| at - range.first >= u64::from(range.len))
         };
-        let spans = publishes(payload).zip(0..).filter(|(_, at)| is_accepted(*at));
-        spans.map(|(span, _)| span).collect()
+        let (holes, mut next) = (self.holes.get(&index).map_or(&[][..], Vec::as_slice), 0);
+        let accepted = counted_publishes(payload).zip(0..).filter(|(_, at)| is_accepted(*at));
+        let span = |((start, len, messages), _): ((u32, u32, u32), u64)| {
+            let duplicates = self.duplicates.get(&(index, start)).map_or(0, |duplicates| messages.min(*duplicates));
+            let len = if is_in_hole(holes, start as usize..start as usize + len as usize) { 0 } else { len };
+            let span = Span { start, len, before: next, messages: messages - duplicates, duplicates };
+            next = span.after();
+            span
+        };
+        accepted.map(span).collect()
+    }
+
+    /// Writes what it knows of bundles, which the first format version lacks.
+    pub(super) fn write_bundles(&self, out: &mut Writer) {
+        out.put((&self.duplicates, self.last_rest));
+    }
+
+    pub(super) fn read_bundles(&mut self, input: &mut Reader<'_>) -> Result<(), Error> {
+        (self.duplicates, self.last_rest) = input.take()?;
+        Ok(())
     }
 
     /// Whether the parts of a stream from a snapshot agree. Chunk times are not checked: the clock may have been set back.
@@ -452,6 +519,7 @@ impl Stream {
             && chunks().all(|chunk| chunk.first_offset < self.next)
             && chunks().try_fold(0_u64, |sum, chunk| sum.checked_add(chunk.bytes)) == Some(self.bytes)
             && self.skipped.iter().all(|(index, ranges)| self.is_live(*index) && are_ascending(ranges))
+            && self.duplicates.keys().all(|(index, _)| self.is_live(*index))
             && self.missing.iter().all(can_be_missing)
     }
 }

@@ -219,8 +219,8 @@ impl World {
         if count > 0 {
             let spans = stream.message_spans(self.index, &payload);
             assert_eq!(spans.len() as u64, count);
-            for (offset, len) in spans {
-                self.take(offset, len);
+            for span in spans {
+                self.take(span.start, span.len);
             }
         }
         self.check();
@@ -348,7 +348,8 @@ impl World {
         while let Some((index, start)) = at {
             assert_eq!(start, offset);
             if let Some(payload) = self.payloads.get(&index) {
-                assert_eq!(stream.message_spans(index, payload), expected[&index], "entry {index}");
+                let spans = stream.message_spans(index, payload).into_iter().map(|span| (span.start, span.len));
+                assert_eq!(Vec::from_iter(spans), expected[&index], "entry {index}");
             }
             for nth in 0..expected[&index].len() as u64 {
                 let (before, start) = stream.entry_before(offset + nth).expect("the message exists");

@@ -6,7 +6,7 @@
 use std::borrow::Cow;
 
 use bytes::{Bytes, BytesMut};
-use warren_proto::record::{Format, Stored};
+use warren_proto::record::{Format, Publish, Stored};
 
 use super::{Invalid, MessageAttributes};
 use crate::amqp10::convert::{to_properties, to_sections};
@@ -43,6 +43,12 @@ impl Head {
     #[inline]
     pub(crate) fn of_envelope(properties: Bytes, attributes: MessageAttributes) -> Self {
         Self { format: Format::Mqtt, properties, attributes, user_id: None, headers: None }
+    }
+
+    /// For a [bundle](super::bundle) with these filter values.
+    pub(super) fn of_bundle(properties: Bytes) -> Self {
+        let attributes = MessageAttributes { persistent: true, ..MessageAttributes::default() };
+        Self { format: Format::Bundle, properties, attributes, user_id: None, headers: None }
     }
 
     /// Copies what is needed after routing, so that it does not keep the socket's read buffer in memory.
@@ -90,6 +96,7 @@ pub(super) fn properties(format: Format, encoded: &[u8], body: &[u8]) -> Option<
         Format::Amqp091 => Properties::decode(&Bytes::copy_from_slice(encoded)).ok(),
         Format::Amqp10 => Some(to_properties(&Sections::of(encoded, body))),
         Format::Mqtt => mqtt::stored::Envelope::decode(encoded).map(mqtt::convert::to_properties),
+        Format::Bundle => Some(Properties::default()),
     }
 }
 
@@ -97,7 +104,7 @@ pub(super) fn properties(format: Format, encoded: &[u8], body: &[u8]) -> Option<
 #[inline]
 pub fn body(format: Format, published: Bytes) -> Bytes {
     match format {
-        Format::Amqp091 | Format::Mqtt => published,
+        Format::Amqp091 | Format::Mqtt | Format::Bundle => published,
         Format::Amqp10 => match Body(&published).bytes() {
             Cow::Borrowed(part) => published.slice_ref(part),
             Cow::Owned(joined) => joined.into(),
@@ -108,7 +115,9 @@ pub fn body(format: Format, published: Bytes) -> Bytes {
 /// A valid body of about `len_max` bytes in the message's format, and how many bytes were cut off.
 pub fn truncated_body(stored: &Stored<'_>, len_max: usize) -> (BytesMut, usize) {
     match (stored.format, stored.body.split_at(stored.body.len().min(len_max))) {
-        (Format::Amqp091 | Format::Mqtt, (kept, rest)) | (_, (kept, rest @ [])) => (kept.into(), rest.len()),
+        (Format::Amqp091 | Format::Mqtt | Format::Bundle, (kept, rest)) | (_, (kept, rest @ [])) => {
+            (kept.into(), rest.len())
+        }
         (Format::Amqp10, _) => Body(stored.body).truncate(len_max),
     }
 }
@@ -116,6 +125,27 @@ pub fn truncated_body(stored: &Stored<'_>, len_max: usize) -> (BytesMut, usize) 
 /// The message's AMQP 1.0 sections, if it was published in that form. They have more than its converted properties.
 pub fn own_sections<'a>(stored: &Stored<'a>) -> Option<Sections<'a>> {
     (stored.format == Format::Amqp10).then(|| Sections::of(stored.properties, stored.body))
+}
+
+/// Whether the publish payload has a [bundle](super::bundle).
+#[inline]
+pub fn is_bundle(payload: &[u8]) -> bool {
+    payload.first() == Some(&(Format::Bundle as u8))
+}
+
+/// The publish payload for one message of a bundle. Bytes that are no AMQP 1.0 message become its body.
+pub(super) fn unbundled(bundle: &Stored<'_>, message: &Bytes) -> Bytes {
+    let sections = Sections::read(message).ok();
+    let (format, properties, body) = match sections.map(|sections| message.len() - sections.body.0.len()) {
+        Some(body_at) => (Format::Amqp10, message.slice(..body_at), [message.slice(body_at..)]),
+        None => (Format::Amqp091, Properties::default().to_bytes(), [message.clone()]),
+    };
+    let header = sections.unwrap_or_default().header();
+    let (persistent, priority, ttl_ms) = (header.durable, header.priority, header.ttl_ms.map(u64::from));
+    let single = Publish { format, persistent, priority, ttl_ms, properties: &properties, ..bundle.with_body(&body) };
+    let mut payload = BytesMut::with_capacity(single.payload_len());
+    single.encode(&mut payload);
+    payload.freeze()
 }
 
 /// What the message's publisher has said, if it has used MQTT.
@@ -128,7 +158,7 @@ pub(crate) fn own_envelope<'a>(stored: &Stored<'a>) -> Option<mqtt::stored::Enve
 pub(crate) fn sections<'a>(stored: &Stored<'a>) -> (Cow<'a, [u8]>, usize) {
     match stored.format {
         Format::Amqp10 => (stored.properties.into(), stored.body.len()),
-        Format::Amqp091 => {
+        Format::Amqp091 | Format::Bundle => {
             let (converted, rest) = to_sections(stored.properties, stored.body);
             (Vec::from(converted).into(), rest.len())
         }

@@ -19,7 +19,7 @@
 //! | bytes and pace | `takes_input` `pause_input` `output_mut` `output_len` `upgrade` `add_work` `may_work` `requests_max` |
 //! | channels | `open_channel` `request` `check` `review` `is_lapsed` `close_channel` `drop_channel` |
 //! | publishing | `is_alarmed` `block` `announce` `publish` `take_confirms` |
-//! | consuming | `consume` `consume_replies` `grant` `detach` `deliver` `next_tag` `count_untaken` `is_untaken_full` `settle` |
+//! | consuming | `consume` `consume_replies` `grant` `detach` `deliver` `deliver_chunk` `next_tag` `count_untaken` `is_untaken_full` `settle` |
 //! | a protocol's own machines | `identify_client` `inbox` `call` `forward` `is_applied_except` `limited_queues` `count_deliveries` |
 //! | a shell, also a simulated one | `new` `id` `on_event` `complete` `on_tick` `on_lost` `set_alarms` `take_effects` `output` `on_written` `wants_input` `hold` `decide_reading` `end_turn` `has_logged_in` `is_drained` `is_over` `work` `unsettled_bytes` `expect_tls` `on_tls_established` `on_upgraded` `on_pong` `has_input_left` `is_output_filling` `is_node_busy` `watches_for_hang_up` `password` `on_dialed` `refuse_open` |
 //!
@@ -63,6 +63,7 @@ pub use self::opening::Greeting;
 use self::operation::{DONE, Operation, Progress, Step};
 pub use self::protocol::{Drive, Name, Offer, Protocol};
 pub use self::queues::{BatchSender, Leaders, OutputBacklog, Queues};
+pub use self::renewal::SECRET_REFUSED;
 use self::replies::RepliesInTransit;
 pub use self::request::{Answer, Request};
 use self::routes::Routes;
@@ -106,6 +107,7 @@ mod review;
 mod routes;
 mod settle;
 mod stream;
+mod super_streams;
 pub mod topology;
 pub mod trace;
 mod transaction;

@@ -31,6 +31,17 @@ pub struct Verb {
     pub handle: for<'a> fn(&'a Admin, &'a Request) -> BoxFuture<'a, Rows>,
 }
 
+/// A [`Verb`] with a name, an async function of the node and the request, and perhaps a signature.
+#[macro_export]
+macro_rules! verb {
+    ($name:literal, $handler:expr) => {
+        $crate::verb!($name, $handler, None)
+    };
+    ($name:literal, $handler:expr, $signature:expr) => {
+        Verb { name: $name, signature: $signature, handle: |admin, request| Box::pin($handler(admin, request)) }
+    };
+}
+
 impl Admin {
     /// `None` if no protocol has the request's verb.
     pub(super) fn handle_for_protocol<'a>(
@@ -74,6 +85,11 @@ impl Admin {
             Reply::Answer(answer) => Ok(answer),
             _ => Err(Failure::unavailable()),
         }
+    }
+
+    /// The nodes that a new queue may be placed on, and its usual number of replicas.
+    pub fn places(&self) -> (Vec<u64>, usize) {
+        (self.nodes().into_keys().collect(), self.info.reconciler.group_size)
     }
 
     /// This node's id.

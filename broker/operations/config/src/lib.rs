@@ -30,6 +30,13 @@ mod stomp {
     pub mod options;
     pub mod settings;
 }
+#[cfg(test)]
+#[path = "../../../protocols/stream/src"]
+#[allow(dead_code, unreachable_pub, reason = "the protocol uses the rest")]
+mod stream {
+    pub mod options;
+    pub mod settings;
+}
 
 mod error;
 pub mod options;

@@ -12,7 +12,7 @@ pub const FILE: &str = "enabled_plugins";
 pub(crate) const EVENT_EXCHANGE: &str = "rabbitmq_event_exchange";
 
 /// Name and description of each built-in plugin, sorted by name.
-pub const BUILT_IN: [(&str, &str); 33] = [
+pub const BUILT_IN: [(&str, &str); 35] = [
     ("rabbitmq_amqp1_0", "AMQP 1.0"),
     ("rabbitmq_auth_backend_cache", "A cache for login backends"),
     ("rabbitmq_auth_backend_http", "Logins through an HTTP service"),
@@ -43,14 +43,23 @@ pub const BUILT_IN: [(&str, &str); 33] = [
     ("rabbitmq_shovel_management", "Management of shovels"),
     ("rabbitmq_shovel_prometheus", "Metrics of shovels"),
     ("rabbitmq_stomp", "STOMP"),
+    ("rabbitmq_stream", "The stream protocol"),
+    ("rabbitmq_stream_management", "Management of the stream protocol"),
     ("rabbitmq_web_dispatch", "HTTP for management and metrics"),
     ("rabbitmq_web_mqtt", "MQTT over WebSocket"),
     ("rabbitmq_web_stomp", "STOMP over WebSocket"),
 ];
 
 /// Plugins that open ports or show clients each other's doings, and so are off unless the operator enables them.
-pub const ON_REQUEST: [&str; 5] =
-    [EVENT_EXCHANGE, "rabbitmq_mqtt", "rabbitmq_stomp", "rabbitmq_web_mqtt", "rabbitmq_web_stomp"];
+pub const ON_REQUEST: [&str; 7] = [
+    EVENT_EXCHANGE,
+    "rabbitmq_mqtt",
+    "rabbitmq_stomp",
+    "rabbitmq_stream",
+    "rabbitmq_stream_management",
+    "rabbitmq_web_mqtt",
+    "rabbitmq_web_stomp",
+];
 
 /// Plugins that RabbitMQ enables as dependencies of others, and marks as implicitly enabled.
 pub const IMPLICIT: [&str; 4] = [
@@ -67,7 +76,9 @@ pub fn is_built_in(name: &str) -> bool {
 
 /// Whether this plugin is built in, and does its work if these are the `enabled` ones.
 pub fn is_active(name: &str, enabled: &BTreeSet<String>) -> bool {
-    let is_implied = enabled.contains(&name.replacen("rabbitmq_", "rabbitmq_web_", 1));
+    let is_implied = [name.replacen("rabbitmq_", "rabbitmq_web_", 1), format!("{name}_management")]
+        .iter()
+        .any(|extension| enabled.contains(extension));
     is_built_in(name) && (!ON_REQUEST.contains(&name) || enabled.contains(name) || is_implied)
 }
 

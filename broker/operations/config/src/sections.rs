@@ -381,7 +381,7 @@ sections! {
     }
 
     pub struct Runtime {
-        /// Threads that run actors, and as many again for MQTT clients and for STOMP clients; 0: one per processor
+        /// Threads that run actors, and as many again for each of MQTT, STOMP and the stream protocol; 0: one per processor
         workers: usize => number("N", 0..=256),
     }
 

@@ -27,9 +27,10 @@ const RABBITMQ_VARIABLES: [(&str, &str); 4] = [
 ];
 
 /// Variables of our scripts. They are not options, but processes started by the scripts inherit them.
-const SCRIPT_VARIABLES: [&str; 7] = [
+const SCRIPT_VARIABLES: [&str; 8] = [
     "WARREN_MQTT_BASE",
     "WARREN_STOMP_BASE",
+    "WARREN_STREAM_BASE",
     "WARREN_CLUSTER_DIR",
     "WARREN_CLUSTER_BASE",
     "WARREN_AMQP_BASE",

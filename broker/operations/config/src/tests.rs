@@ -182,6 +182,19 @@ const OTHERS: &[(&str, &str)] = &[
     ("stomp.websocket_allow_origins", "https://far"),
     ("stomp.websocket_proxy_protocol", "true"),
     ("stomp.websocket_connections_max", "1"),
+    ("stream.listen", "[::]:5552"),
+    ("stream.tls_listen", "[::]:5551"),
+    ("stream.advertised_host", "h"),
+    ("stream.advertised_port", "1"),
+    ("stream.advertised_tls_host", "h"),
+    ("stream.advertised_tls_port", "2"),
+    ("stream.proxy_protocol", "true"),
+    ("stream.connections_max", "1"),
+    ("stream.frame_max", "1KiB"),
+    ("stream.initial_frame_max", "1KiB"),
+    ("stream.heartbeat_s", "1"),
+    ("stream.partitions_max", "1"),
+    ("stream.sub_entry_bytes_max", "1KiB"),
     ("auth.backends", "http+internal"),
     ("auth.management_backends", "http,oauth2"),
     ("auth.cache_ttl_ms", "1"),
@@ -319,7 +332,11 @@ const OTHERS: &[(&str, &str)] = &[
 ];
 
 pub(crate) fn protocols() -> Vec<Box<dyn crate::protocols::Section>> {
-    vec![Box::<crate::mqtt::options::Mqtt>::default(), Box::<crate::stomp::options::Stomp>::default()]
+    vec![
+        Box::<crate::mqtt::options::Mqtt>::default(),
+        Box::<crate::stomp::options::Stomp>::default(),
+        Box::<crate::stream::options::Stream>::default(),
+    ]
 }
 
 /// Every option's key with such a value. The TLS options have the same values in all sections.

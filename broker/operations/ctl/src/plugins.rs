@@ -4,7 +4,7 @@
 //! format, `[rabbitmq_management,rabbitmq_mqtt].`, so that a playbook finds its changes when it runs again. The server
 //! logs which of them it lacks, and starts without the HTTP API or the metrics if the file lacks their plugins. Without
 //! the file, all built-in plugins count as explicitly enabled, except those that RabbitMQ enables as dependencies.
-//! MQTT and STOMP are off unless the file names them.
+//! MQTT, STOMP and the stream protocol are off unless the file names them.
 
 use std::collections::BTreeSet;
 
@@ -40,10 +40,10 @@ pub(super) fn commands() -> Vec<Command> {
             .arg("-e/--implicitly-enabled", "Only explicitly and implicitly enabled plugins")
             .banner("Listing plugins with pattern \"{pattern}\" ...")
             .output(list),
-        command("enable", "Enables plugins. Built-in plugins other than MQTT and STOMP are always active")
+        command("enable", "Enables plugins. Built-in plugins other than MQTT, STOMP and streams are always active")
             .args(names())
             .args(mode()),
-        command("disable", "Disables plugins. Built-in plugins other than MQTT and STOMP stay active")
+        command("disable", "Disables plugins. Built-in plugins other than MQTT, STOMP and streams stay active")
             .args(names())
             .args(mode()),
         command("set [PLUGIN]...", "Enables these plugins and disables all others").args(mode()),
@@ -176,7 +176,9 @@ fn changed(
         text.push_str("The ports of the HTTP API and the metrics open or close at the node's next start.\n");
     }
     if before.active().ne(next.active()) {
-        text.push_str("MQTT, STOMP and the event exchange start or stop at the node's next start.\n");
+        text.push_str(
+            "MQTT, STOMP, the stream protocol and the event exchange start or stop at the node's next start.\n",
+        );
     }
     if added.is_empty() && removed.is_empty() {
         text.push_str("Plugin configuration unchanged.\n");

@@ -49,7 +49,7 @@ fn check_access(
 }
 
 /// The connections that are in the path's virtual host and visible to the user, sorted by virtual host and name.
-async fn visible(api: &Api, call: &Call, with_channels: bool) -> Result<Vec<ConnectionInfo>, Response> {
+pub async fn visible(api: &Api, call: &Call, with_channels: bool) -> Result<Vec<ConnectionInfo>, Response> {
     let (vhost, user) = (call.name("vhost"), user_of(call)?);
     if !vhost.is_empty() {
         api.admin.catalog().vhost(vhost).ok_or_else(Response::not_found)?;
@@ -68,7 +68,7 @@ async fn named(api: &Api, call: &Call, with_channels: bool, spans: Spans) -> Res
     Ok(found)
 }
 
-fn connection_row(connection: &ConnectionInfo) -> Value {
+pub fn connection_row(connection: &ConnectionInfo) -> Value {
     let client_properties = plain(&Arguments::from(&connection.client_properties));
     let mut row = connection_fields(connection);
     row.extend(fields(json!({
@@ -102,7 +102,7 @@ fn reason(call: &Call) -> String {
     call.header("x-reason").unwrap_or(REASON).to_owned()
 }
 
-pub(super) async fn close(api: Rc<Api>, call: Call) -> Handled {
+pub async fn close(api: Rc<Api>, call: Call) -> Handled {
     let row = named(&api, &call, false, Spans::default()).await?;
     check_access(&call, row.realm, &row.user, is_administrator)?;
     if row.state == DOWN {

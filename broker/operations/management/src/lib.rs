@@ -37,7 +37,7 @@ mod bridges;
 mod cache;
 mod client;
 mod cluster;
-mod connections;
+pub mod connections;
 pub mod console;
 mod definitions;
 mod description;

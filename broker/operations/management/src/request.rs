@@ -104,7 +104,7 @@ impl Call {
     }
 
     /// The body's fields; none if it is empty or `null`.
-    pub(super) fn fields(&self) -> Result<Fields, Response> {
+    pub fn fields(&self) -> Result<Fields, Response> {
         let not_json = || Response::bad_request("not_json");
         let text = std::str::from_utf8(&self.body).map_err(|_| not_json())?;
         if text.trim().is_empty() {

@@ -30,7 +30,7 @@ pub type Handled = Result<Response, Response>;
 
 impl Response {
     /// 200 with a document, written without spaces: scripts compare the text.
-    pub(super) fn json(value: &Value) -> Self {
+    pub fn json(value: &Value) -> Self {
         Self::text(value.to_string())
     }
 
@@ -49,7 +49,7 @@ impl Response {
     }
 
     /// 201 if the resource was created, otherwise 204.
-    pub(super) fn put(is_new: bool) -> Self {
+    pub fn put(is_new: bool) -> Self {
         if is_new { Self::empty(201) } else { Self::done() }
     }
 
@@ -74,12 +74,12 @@ impl Response {
         Self { status, failure, ..Self::json(&json!({"error": error, "reason": reason.as_ref()})) }
     }
 
-    pub(super) fn bad_request(reason: impl AsRef<str>) -> Self {
+    pub fn bad_request(reason: impl AsRef<str>) -> Self {
         Self::error(400, "bad_request", reason)
     }
 
     /// 404: the object to read or delete does not exist.
-    pub(super) fn not_found() -> Self {
+    pub fn not_found() -> Self {
         Self::error(404, "Object Not Found", "Not Found")
     }
 

@@ -267,13 +267,6 @@ static ROUTES: &[Route] = routes! {
     // The node in this path is ignored: the link may have moved since it was listed.
     heavy DELETE "/federation-links/vhost/{vhost}/{id}/{node}/restart" Policymaker verbs::run("restart_federation_link", "") "Restart a federation link";
 
-    small GET "/stream/connections" Management cluster::nothing "Connections of the stream protocol: there are none";
-    small GET "/stream/connections/{vhost}" Vhost cluster::nothing "The same in a virtual host";
-    small GET "/stream/publishers" Management cluster::nothing "Publishers of the stream protocol";
-    small GET "/stream/publishers/{vhost}" Vhost cluster::nothing "The same in a virtual host";
-    small GET "/stream/consumers" Management cluster::nothing "Consumers of the stream protocol";
-    small GET "/stream/consumers/{vhost}" Vhost cluster::nothing "The same in a virtual host";
-
     small GET "/health/checks/alarms" Management health::alarms "No node is short of memory or disk";
     small GET "/health/checks/local-alarms" Management health::local_alarms "This node is not short of memory or disk";
     small GET "/health/checks/is-in-service" Anybody health::is_in_service "The node has started and is not drained";

@@ -75,7 +75,7 @@ impl Api {
 }
 
 /// Responds with rows that the query can filter by their field `name`, sort and paginate.
-pub(super) async fn listed(call: &Call, rows: Vec<Value>, name: &str) -> Handled {
+pub async fn listed(call: &Call, rows: Vec<Value>, name: &str) -> Handled {
     list::answer(call, rows, |row| row[name].as_str().unwrap_or_default(), Value::clone).await
 }
 

@@ -176,7 +176,7 @@ impl Protocol for Connection {
             channel_max: self.channel_max,
             container_id: self.container_id.clone(),
             channels: channels.map(|channel| channel.describe(&self.client)).collect(),
-            device: None,
+            ..Details::default()
         }
     }
 

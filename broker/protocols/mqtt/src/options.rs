@@ -154,6 +154,6 @@ impl Section for Mqtt {
         for (option, value) in RABBITMQ_DEFAULTS.into_iter().filter(|_| plugins::is_active("rabbitmq_mqtt", enabled)) {
             out.set_default(option, value);
         }
-        rabbitmq::translate_ports(SECTION, ["1883", "15675", "15676"], enabled, entries, out)
+        rabbitmq::translate_ports(SECTION, &["1883", "15675", "15676"], enabled, entries, out)
     }
 }

@@ -6,6 +6,7 @@ use serde_json::{Value, json};
 use warren_admin::Admin;
 use warren_admin::clients::map_in_turns;
 use warren_admin::protocols::Verb;
+use warren_admin::verb;
 use warren_admin_api::{Arguments, Cause, Failure, Request, Rows};
 use warren_proto::record::SessionId;
 use warren_session::session::describe::ConnectionInfo;
@@ -15,15 +16,6 @@ use crate::options::Mqtt;
 use crate::settings::Settings;
 use crate::store::{SessionRow, StorePage, StoreQuery};
 use crate::wire::{Status, answer::Kind as Answer, request::Kind};
-
-macro_rules! verb {
-    ($name:literal, $handler:expr) => {
-        verb!($name, $handler, None)
-    };
-    ($name:literal, $handler:expr, $signature:expr) => {
-        Verb { name: $name, signature: $signature, handle: |admin, request| Box::pin($handler(admin, request)) }
-    };
-}
 
 /// A node answers those that end with `_here` from what only it knows.
 pub(crate) const VERBS: &[Verb] = &[

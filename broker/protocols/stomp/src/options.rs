@@ -119,6 +119,6 @@ impl Section for Stomp {
         if plugins::is_active("rabbitmq_stomp", enabled) {
             out.set_default("stomp.default_user", "guest");
         }
-        rabbitmq::translate_ports(SECTION, ["61613", "15674", "15673"], enabled, entries, out)
+        rabbitmq::translate_ports(SECTION, &["61613", "15674", "15673"], enabled, entries, out)
     }
 }

@@ -152,6 +152,8 @@ pub struct ChannelTally {
     /// Attributes confirms to exchanges. Each entry is the first sequence number of consecutive publishes to one
     /// exchange; the last entry is the current exchange.
     exchanges: VecDeque<(u64, ExchangeName)>,
+    /// The sequence number of each unconfirmed bundle, and how many messages it has beside the one that its confirm counts.
+    bundles: VecDeque<(u64, u64)>,
     /// `None` if nothing was counted since the last report.
     deltas: Option<Box<Deltas>>,
 }
@@ -165,6 +167,12 @@ pub enum RoutingOutcome {
     Returned,
     /// Unroutable, and dropped.
     Dropped,
+}
+
+/// The position in [`SIZES`] that counts a message of this size.
+#[inline]
+fn size_class(size: usize) -> usize {
+    SIZES.iter().position(|bound| size as u64 <= *bound).unwrap_or(SIZES.len())
 }
 
 impl ChannelTally {
@@ -204,13 +212,33 @@ impl ChannelTally {
             RoutingOutcome::Dropped => deltas.of_exchange.drop_unroutable += 1,
         }
         let tally = &mut session.report().tally;
-        tally.sizes[SIZES.iter().position(|bound| size as u64 <= *bound).unwrap_or(SIZES.len())] += 1;
+        tally.sizes[size_class(size)] += 1;
         tally.bytes += size as u64;
         let Some(number) = confirm else { return };
         tally.publish_confirm += 1;
         if self.exchanges.back().is_none_or(|(_, last)| *last != *exchange) {
             self.exchanges.push_back((number, deltas.exchange.clone()));
         }
+    }
+
+    /// Counts a bundle for a stream with this many messages and bytes, as publishes to the default exchange.
+    pub fn append(
+        &mut self,
+        session: &mut SessionTally,
+        stream: GroupId,
+        (messages, bytes): (u32, usize),
+        confirm: u64,
+    ) {
+        let (targets, size) = (Arc::from([stream]), bytes / messages.max(1) as usize);
+        self.publish(session, "", &targets, size, RoutingOutcome::Routed(1), Some(confirm));
+        let (deltas, more) = (self.deltas.get_or_insert_default(), u64::from(messages.saturating_sub(1)));
+        deltas.exchange(session, "").publish += more;
+        *deltas.targets(session, &targets) += more;
+        deltas.copies += more;
+        let tally = &mut session.report().tally;
+        tally.sizes[size_class(size)] += more;
+        (tally.bytes, tally.publish_confirm) = (tally.bytes + (bytes - size) as u64, tally.publish_confirm + more);
+        self.bundles.push_back((confirm, more));
     }
 
     /// Counts the confirms for `numbers`. No publish below `lowest` is still unconfirmed.
@@ -224,6 +252,13 @@ impl ChannelTally {
             if let Some((_, exchange)) = self.exchanges.get(after.saturating_sub(1)) {
                 deltas.exchange(session, exchange).confirm += same.len() as u64;
             }
+        }
+        if !self.bundles.is_empty() {
+            let found = numbers
+                .iter()
+                .filter_map(|number| self.bundles.binary_search_by_key(number, |(number, _)| *number).ok());
+            deltas.exchange(session, "").confirm += found.map(|at| self.bundles[at].1).sum::<u64>();
+            self.bundles.drain(..self.bundles.partition_point(|(number, _)| *number < lowest));
         }
         while self.exchanges.get(1).is_some_and(|(first, _)| *first <= lowest) {
             self.exchanges.pop_front();

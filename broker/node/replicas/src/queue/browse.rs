@@ -3,6 +3,7 @@
 
 use bytes::Bytes;
 use warren_machines::base::{BrowseFrom, BrowsedMessage, BrowsedPart, MessageState};
+use warren_model::message::bundle;
 use warren_proto::record::MessageTimes;
 
 use super::readers::{StreamLog, end_of_lost};
@@ -67,25 +68,29 @@ pub(super) fn stream(log: &mut dyn StreamLog, from: BrowseFrom) -> BrowsedPart {
         };
         let stream = log.stream();
         let times = MessageTimes::of(&payload, time_ms);
-        for (start, len) in stream.message_spans(index, &payload) {
-            let number = offset;
-            offset += 1;
-            if number < from || len == 0 {
+        for span in stream.message_spans(index, &payload) {
+            let first = offset;
+            offset += u64::from(span.messages);
+            if offset <= from || span.len == 0 {
                 continue;
             }
-            if part.messages.len() == MESSAGES_MAX || bytes >= BYTES_MAX {
-                part.next = Some(number);
-                return part;
+            for (nth, payload) in bundle::messages(span.payload(&payload), from.saturating_sub(first) as u32) {
+                let number = first + u64::from(nth);
+                if part.messages.len() == MESSAGES_MAX || bytes >= BYTES_MAX {
+                    part.next = Some(number);
+                    return part;
+                }
+                bytes += payload.len();
+                let (state, time_ms) = (MessageState::Ready, times.at(span.start));
+                part.messages.push(BrowsedMessage {
+                    number,
+                    state,
+                    deliveries: 0,
+                    time_ms,
+                    payload,
+                    truncated_bytes: 0,
+                });
             }
-            bytes += len as usize;
-            part.messages.push(BrowsedMessage {
-                number,
-                state: MessageState::Ready,
-                deliveries: 0,
-                time_ms: times.at(start),
-                payload: payload.slice(start as usize..(start + len) as usize),
-                truncated_bytes: 0,
-            });
         }
         match stream.entry_after(index) {
             Some(next) if bytes > 0 && !log.fetch(next) => return BrowsedPart { next: Some(offset), ..part },

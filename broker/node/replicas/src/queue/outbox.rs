@@ -52,7 +52,7 @@ pub(super) struct Outbox {
     uninformed: BTreeSet<NodeId>,
     /// Whether the queue's state machine has ended.
     has_ended: bool,
-    /// The number of deliveries to consumers of a stream since this replica started.
+    /// The number of messages delivered to consumers of a stream since this replica started.
     pub(super) stream_deliveries: u64,
     /// See [`Events::credit`].
     pub(super) credit: u32,
@@ -197,7 +197,6 @@ impl Outbox {
     /// full.
     pub(super) fn add_stream_delivery(&mut self, effect: Effect, term: u64, payload: Bytes) {
         if let Some(session) = effect.session() {
-            self.stream_deliveries += u64::from(effect.log_ref().is_some());
             self.add_to_buffer(session, effect, term, payload);
         }
     }

@@ -8,6 +8,8 @@
 //! not starve the others. The amount that is read per millisecond is limited for all of them together, so that they do
 //! not starve other queues on the same thread.
 //!
+//! A reader gets single messages, or else [chunks](chunks) of them.
+//!
 //! Readers with filter expressions stand in a line of their own, which only moves when the shell gives it a turn. So
 //! neither other readers nor the stream's commands, such as the end of the filter's own session, wait for them.
 
@@ -21,16 +23,20 @@ use bytes::Bytes;
 use warren_cluster::NodeId;
 use warren_cluster::group::Error;
 use warren_machines::base::{BrowseFrom, BrowsedPart, Effect, LogRef, MessageMachine};
-use warren_machines::stream::{Stream, StreamMachine};
+use warren_machines::stream::{Span, Stream, StreamMachine};
 use warren_model::amqp10::filter::Expressions;
 use warren_model::message;
-use warren_model::message::format::with_sections;
+use warren_model::message::bundle::Unpacker;
+use warren_model::message::format::{is_bundle, with_sections};
 use warren_proto::queue::reply::Kind as ReplyKind;
 use warren_proto::queue::{self, Attach, Resync};
 use warren_proto::record::{Command, MessageTimes, SessionId, system};
 
+use self::chunks::Chunk;
 use super::replica::QueueReplica;
 use super::{Driver, browse};
+
+mod chunks;
 
 /// How many bytes may be read per millisecond for all consumers together.
 const BYTES_PER_MS: usize = 512 << 10;
@@ -77,6 +83,9 @@ struct Cursor {
 
 #[derive(Debug)]
 struct Reader {
+    key: Key,
+    /// See [`Attach::chunk_bytes`].
+    chunk_bytes: usize,
     /// The number of the next delivery.
     next: u64,
     /// The number of the last delivery that the session has room for.
@@ -104,7 +113,7 @@ struct Reader {
 #[derive(Debug)]
 struct Filter {
     /// The filter values that match; empty: all.
-    values: BTreeSet<String>,
+    values: BTreeSet<Vec<u8>>,
     /// Whether messages without a filter value match as well.
     unfiltered: bool,
     expressions: Option<Expressions>,
@@ -113,16 +122,17 @@ struct Filter {
 impl Filter {
     fn of(attach: &Attach) -> Option<Arc<Self>> {
         let filter = Self {
-            values: attach.filter.iter().cloned().collect(),
+            values: attach.filter.iter().map(|value| value.clone().into_bytes()).collect(),
             unfiltered: attach.match_unfiltered,
             expressions: Expressions::parse(&attach.expressions),
         };
         (!filter.values.is_empty() || filter.expressions.is_some()).then(|| Arc::new(filter))
     }
 
-    /// Whether the message in this publish payload matches. Adds the work of the expressions to `cost`, in bytes.
-    fn matches(&self, payload: &Bytes, now_ms: u64, cost: &mut usize) -> bool {
-        if !self.values.is_empty() && !self.matches_value(payload) {
+    /// Whether the message in this publish payload matches. One from a bundle has its filter `value` beside it. Adds the work of
+    /// the expressions to `cost`, in bytes.
+    fn matches(&self, payload: &Bytes, value: Option<&[u8]>, now_ms: u64, cost: &mut usize) -> bool {
+        if !self.values.is_empty() && !value.map_or_else(|| self.has_value_of(payload), |value| self.has_value(value)) {
             return false;
         }
         let Some(expressions) = &self.expressions else {
@@ -131,10 +141,13 @@ impl Filter {
         with_sections(payload, |sections, priority| expressions.matches(sections, priority, now_ms, cost)) == Some(true)
     }
 
-    fn matches_value(&self, payload: &Bytes) -> bool {
-        // As in RabbitMQ, a missing value and an empty one are the same.
-        let value = message::filter_value(payload).unwrap_or_default();
-        self.values.contains(&value) || (self.unfiltered && value.is_empty())
+    /// As in RabbitMQ, a missing value and an empty one are the same.
+    fn has_value(&self, value: &[u8]) -> bool {
+        self.values.contains(value) || (self.unfiltered && value.is_empty())
+    }
+
+    fn has_value_of(&self, payload: &Bytes) -> bool {
+        self.has_value(message::filter_value(payload).unwrap_or_default().as_bytes())
     }
 }
 
@@ -143,7 +156,7 @@ struct DecodedEntry {
     index: u64,
     time_ms: u64,
     payload: Bytes,
-    spans: Vec<(u32, u32)>,
+    spans: Vec<Span>,
 }
 
 impl DecodedEntry {
@@ -152,16 +165,20 @@ impl DecodedEntry {
         self.payload.len() + self.spans.len() * SPAN_COST
     }
 
-    /// Returns the publish payload at `(offset, len)`. A small payload is copied, so that it does not keep the whole
-    /// entry in memory.
-    fn message(&self, (offset, len): (u32, u32)) -> Bytes {
-        let (start, len) = (offset as usize, len as usize);
-        let payload = &self.payload[start..start + len];
-        if len.saturating_mul(4) < self.payload.len() {
-            Bytes::copy_from_slice(payload)
-        } else {
-            self.payload.slice_ref(payload)
-        }
+    /// The number of offsets that its messages take.
+    fn len(&self) -> u64 {
+        self.spans.last().map_or(0, Span::after)
+    }
+
+    /// The spans from the one that has its `nth` message on.
+    fn spans_from(&self, nth: u64) -> &[Span] {
+        &self.spans[self.spans.partition_point(|span| span.after() <= nth)..]
+    }
+
+    /// Returns a span's publish payload. A small one is copied, so that it does not keep the whole entry in memory.
+    fn message(&self, span: &Span) -> Bytes {
+        let payload = span.payload(&self.payload);
+        if payload.len().saturating_mul(4) < self.payload.len() { Bytes::copy_from_slice(&payload) } else { payload }
     }
 }
 
@@ -203,6 +220,10 @@ pub(super) struct Readers {
     has_filter_turn: bool,
     /// Cache of decoded entries; the most recently used one is last.
     decoded: VecDeque<Arc<DecodedEntry>>,
+    /// The bundle that single messages were last read from, with its entry's index and its place there.
+    unpacker: Option<((u64, u32), Unpacker)>,
+    /// The number of messages that were delivered since the outbox was last told.
+    delivered: u64,
     /// The rate limiter's leaky bucket: bytes read, drained by [`BYTES_PER_MS`] per millisecond, as of `read_ms`.
     read: usize,
     read_ms: u64,
@@ -219,6 +240,7 @@ impl Driver for Readers {
             self.deliver(&mut log, now_ms, is_stalled, |effect, payload| {
                 outbox.add_stream_delivery(effect, term, payload)
             });
+            outbox.stream_deliveries += std::mem::take(&mut self.delivered);
             log.end()?;
         }
         Ok(false)
@@ -262,6 +284,8 @@ impl Driver for Readers {
                 }
                 _ => {
                     let reader = Reader {
+                        key,
+                        chunk_bytes: attach.chunk_bytes as usize,
                         next: asked.next,
                         delivery_max: asked.delivery_max,
                         grant: asked.grant,
@@ -319,7 +343,7 @@ impl Driver for Readers {
     }
 
     fn release_memory(&mut self) {
-        self.decoded = VecDeque::new();
+        (self.decoded, self.unpacker) = Default::default();
     }
 }
 
@@ -391,7 +415,10 @@ impl Readers {
             let Some(mut reader) = self.readers.remove(&key) else {
                 continue;
             };
-            let served = self.serve(key, &mut reader, log, &mut deliver);
+            let mut chunk = Chunk::default();
+            let served = self.serve(&mut reader, &mut chunk, log, &mut deliver);
+            self.send_chunk(&mut reader, &mut chunk, &mut deliver);
+            reader.report_position(&mut deliver);
             if served.is_pending() {
                 self.lines[line].candidates.remove(&key);
                 stalled.push(key);
@@ -406,15 +433,15 @@ impl Readers {
     }
 
     /// Gives a reader one turn. Returns false if the reader cannot continue, because the log lacks the next entry.
-    /// Pending if that entry is being fetched.
+    /// Pending if that entry is being fetched. The caller sends what is left in `chunk`.
     fn serve(
         &mut self,
-        (session, consumer): (SessionId, u32),
         reader: &mut Reader,
+        chunk: &mut Chunk,
         log: &mut impl StreamLog,
         deliver: &mut impl FnMut(Effect, Bytes),
     ) -> Poll<bool> {
-        let budget_end = self.read.saturating_add(READER_BYTES);
+        let budget_end = self.read.saturating_add(READER_BYTES.max(2 * reader.chunk_bytes));
         // Delivers from a decoded entry even if decoding it has used up the budget: it may no longer be cached at the
         // next turn.
         let mut sent = 0;
@@ -438,62 +465,71 @@ impl Readers {
                 // The replica repairs its log, and the reader resumes with the next leader.
                 return Poll::Ready(false);
             };
-            let end = cursor.first + decoded.spans.len() as u64;
-            reader.cursor = Some(Cursor { end, ..cursor });
+            let cursor = Cursor { end: cursor.first + decoded.len(), ..cursor };
+            reader.cursor = Some(cursor);
             if reader.not_before_ms > 0 {
                 let times = MessageTimes::of(&decoded.payload, decoded.time_ms);
-                let is_older = |(start, _): &&(u32, u32)| times.at(*start) < reader.not_before_ms;
-                let first_wanted = cursor.first + decoded.spans.iter().take_while(is_older).count() as u64;
-                reader.position = reader.position.max(first_wanted);
-                if first_wanted < end {
+                let wanted = decoded.spans.iter().find(|span| times.at(span.start) >= reader.not_before_ms);
+                reader.position = reader.position.max(wanted.map_or(cursor.end, |span| cursor.first + span.before));
+                if wanted.is_some() {
                     reader.not_before_ms = 0;
                 }
             }
             // An entry without matching messages also counts against the read budget.
             self.read += MESSAGE_COST;
-            while reader.position < end && reader.has_credit() && sent < READER_BYTES {
-                let nth = usize::try_from(reader.position - cursor.first).unwrap_or(usize::MAX);
-                let Some(&(offset, len)) = decoded.spans.get(nth) else {
-                    break;
-                };
-                let payload = decoded.message((offset, len));
-                let mut cost = payload.len() + MESSAGE_COST;
-                let filter = reader.filter.as_ref();
-                let is_match = len > 0 && filter.is_none_or(|filter| filter.matches(&payload, self.read_ms, &mut cost));
-                sent += cost;
-                self.read += cost;
-                let seq = reader.position;
-                reader.position += 1;
-                if !is_match {
-                    continue;
-                }
-                let effect = Effect::Deliver {
-                    session,
-                    consumer,
-                    delivery_id: reader.next,
-                    get_seq: reader.from,
-                    seq,
-                    redelivered: false,
-                    is_early: false,
-                    modified: None,
-                    acquired: 0,
-                    failed: 0,
-                    log_ref: LogRef { index: cursor.index, offset, len },
-                };
-                reader.next += 1;
-                reader.bytes += u64::from(len);
-                reader.from = reader.position;
-                reader.reported = reader.position;
-                deliver(effect, payload);
+            if reader.chunk_bytes > 0 {
+                self.fill_chunks(reader, (&decoded, cursor), (chunk, log.stream().last()), deliver);
+                continue;
             }
-            if reader.filter.is_some() && reader.position.saturating_sub(reader.reported) >= SKIPPED_MIN {
-                let (next, offset) = (reader.next, reader.position);
-                reader.reported = offset;
-                let passed = queue::ReaderPassed { consumer, next, offset };
-                deliver(unsolicited_reply(session, ReplyKind::ReaderPassed(passed)), Bytes::new());
+            while reader.position < cursor.end && reader.has_credit() && sent < READER_BYTES {
+                let cost = self.send_message(reader, &decoded, cursor, deliver);
+                (sent, self.read) = (sent + cost, self.read + cost);
             }
         }
         Poll::Ready(true)
+    }
+
+    /// Sends the message at the reader's position, which is in this entry, unless it is lost or does not match. Returns the
+    /// cost of that in bytes.
+    fn send_message(
+        &mut self,
+        reader: &mut Reader,
+        decoded: &DecodedEntry,
+        cursor: Cursor,
+        deliver: &mut impl FnMut(Effect, Bytes),
+    ) -> usize {
+        let (seq, mut cost) = (reader.position, MESSAGE_COST);
+        let span = &decoded.spans_from(seq - cursor.first)[0];
+        let (first, end) = (cursor.first + span.before, cursor.first + span.after());
+        let found = if span.len == 0 {
+            Err(u32::MAX)
+        } else if is_bundle(&decoded.payload[span.start as usize..]) {
+            let place = (cursor.index, span.start);
+            self.unpacker.take_if(|(known, _)| *known != place);
+            let (_, unpacker) =
+                self.unpacker.get_or_insert_with(|| (place, Unpacker::new(span.payload(&decoded.payload))));
+            let found = unpacker.message((seq - first) as u32).map(|(payload, value)| {
+                let is_match = reader.matches(&payload, Some(value), self.read_ms, &mut cost);
+                (payload, is_match)
+            });
+            cost += std::mem::take(&mut unpacker.cost);
+            found
+        } else {
+            let payload = decoded.message(span);
+            let is_match = reader.matches(&payload, None, self.read_ms, &mut cost);
+            Ok((payload, is_match))
+        };
+        match found {
+            Err(next) => reader.position = end.min(first + u64::from(next)),
+            Ok((payload, is_match)) => {
+                (reader.position, cost) = (seq + 1, cost + payload.len());
+                if is_match {
+                    self.delivered += 1;
+                    deliver(reader.delivery(seq..seq + 1, payload.len()), payload);
+                }
+            }
+        }
+        cost
     }
 
     fn decode(&mut self, index: u64, log: &mut impl StreamLog) -> Option<Arc<DecodedEntry>> {
@@ -528,7 +564,7 @@ pub(super) fn end_of_lost(log: &mut dyn StreamLog, index: u64, first: u64) -> Op
     }
     for later in rest {
         let (_, payload) = log.entry(later)?;
-        end -= log.stream().message_spans(later, &payload).len() as u64;
+        end -= log.stream().message_spans(later, &payload).last().map_or(0, Span::after);
     }
     Some(end)
 }
@@ -539,6 +575,39 @@ fn unsolicited_reply(session: SessionId, kind: ReplyKind) -> Effect {
 }
 
 impl Reader {
+    fn matches(&self, payload: &Bytes, value: Option<&[u8]>, now_ms: u64, cost: &mut usize) -> bool {
+        self.filter.as_ref().is_none_or(|filter| filter.matches(payload, value, now_ms, cost))
+    }
+
+    /// Uses credit for a delivery of `len` bytes with the messages at these offsets.
+    fn delivery(&mut self, offsets: Range<u64>, len: usize) -> Effect {
+        let effect = Effect::Deliver {
+            session: self.key.0,
+            consumer: self.key.1,
+            delivery_id: self.next,
+            get_seq: self.from,
+            seq: offsets.start,
+            redelivered: false,
+            is_early: false,
+            modified: None,
+            acquired: 0,
+            failed: 0,
+            log_ref: LogRef::default(),
+        };
+        (self.next, self.bytes) = (self.next + 1, self.bytes + len as u64);
+        (self.from, self.reported) = (offsets.end, offsets.end);
+        effect
+    }
+
+    /// Tells the session if a filter has skipped many messages.
+    fn report_position(&mut self, deliver: &mut impl FnMut(Effect, Bytes)) {
+        if self.filter.is_some() && self.position.saturating_sub(self.reported) >= SKIPPED_MIN {
+            self.reported = self.position;
+            let passed = queue::ReaderPassed { consumer: self.key.1, next: self.next, offset: self.position };
+            deliver(unsolicited_reply(self.key.0, ReplyKind::ReaderPassed(passed)), Bytes::new());
+        }
+    }
+
     /// Returns the answer to the latest grant if it is due. A drain then drops the unused credit. `next` is the stream's
     /// next offset.
     fn finish_grant(&mut self, next: u64) -> Option<queue::Granted> {

@@ -7,7 +7,7 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 use warren_machines::base::{BrowsedMessage, BrowsedPart, MessageState};
-use warren_model::message::format;
+use warren_model::message::{bundle, format};
 use warren_proto::record::{Stored, publishes};
 
 const IDLE_TIMEOUT_MS: u64 = 30_000;
@@ -35,14 +35,15 @@ impl Tail {
     }
 
     /// Samples the publishes in `batches`, if the queue is being tailed.
-    pub(super) fn sample(&mut self, batches: &[u8], now_ms: u64) {
+    pub(super) fn sample(&mut self, batches: &Bytes, now_ms: u64) {
         let Some(sampler) = &mut self.0 else { return };
         if now_ms > sampler.expires_ms {
             self.0 = None;
             return;
         }
-        for (offset, len) in publishes(batches).take(sampler.budget(now_ms)) {
-            sampler.push(&batches[offset as usize..][..len as usize], now_ms);
+        let payloads = publishes(batches).map(|(offset, len)| batches.slice(offset as usize..(offset + len) as usize));
+        for (_, message) in payloads.flat_map(|payload| bundle::messages(payload, 0)).take(sampler.budget(now_ms)) {
+            sampler.push(&message, now_ms);
         }
     }
 
@@ -122,9 +123,9 @@ mod tests {
     fn sampling_stops_after_the_idle_timeout() {
         let mut tail = Tail::default();
         tail.read(0, 0);
-        tail.sample(&[], IDLE_TIMEOUT_MS);
+        tail.sample(&Bytes::new(), IDLE_TIMEOUT_MS);
         assert!(tail.0.is_some());
-        tail.sample(&[], IDLE_TIMEOUT_MS + 1);
+        tail.sample(&Bytes::new(), IDLE_TIMEOUT_MS + 1);
         assert!(tail.0.is_none());
     }
 }

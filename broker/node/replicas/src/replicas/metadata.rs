@@ -61,6 +61,8 @@ const WAITING_MAX: usize = 65_536;
 /// How many of them are sent to the leader at a time. The others wait their turn, because repeating all requests of a
 /// burst would keep the leader from finishing any.
 const SENT_MAX: usize = 256;
+/// An entry gets no further change once it has this size. No change needs an id for fewer than 16 bytes.
+const ENTRY_BYTES_MAX: usize = 16 * warren_machines::metadata::IDS_MAX as usize;
 /// While so many entries are uncommitted, the leader collects changes for the next one. Each entry costs every node a copy of
 /// the paths that it changes in the catalog, and a barrier.
 const ENTRIES_AT_ONCE: u64 = 2;
@@ -112,6 +114,8 @@ pub struct Announcement {
     pub address: String,
     /// Empty if the node names none.
     pub zone: String,
+    /// See [`Change::Advertise`]. It is sent apart from the rest, and only once the cluster's formats have it.
+    pub advertised: BTreeMap<String, (String, u16)>,
 }
 
 /// A forced recovery: the cluster continues with the surviving nodes and their data, and removes all other nodes.
@@ -379,8 +383,15 @@ impl MetadataReplica {
         let status = self.shell.status();
         let is_due = status.last_index < status.commit + ENTRIES_AT_ONCE || self.pending.len() >= SENT_MAX;
         if self.role == Role::Leader && !self.pending.is_empty() && is_due {
-            match self.shell.propose(&self.pending, now_ms) {
-                Ok(()) => self.pending.clear(),
+            // One entry has a limited number of ids, and a change takes many if it is made of many.
+            let mut bytes = 0;
+            let fits = |command: &&Bytes| {
+                bytes += command.len();
+                bytes - command.len() < ENTRY_BYTES_MAX
+            };
+            let len = self.pending.iter().take_while(fits).count();
+            match self.shell.propose(&self.pending[..len], now_ms) {
+                Ok(()) => drop(self.pending.drain(..len)),
                 // The pending changes can be dropped: the requesting nodes retry them.
                 Err(error) => {
                     tracing::debug!(%error, "metadata changes not proposed");
@@ -452,6 +463,12 @@ impl MetadataReplica {
     pub fn publish(&mut self, applied: Unpublished) -> Vec<Decision> {
         let Unpublished { catalog, index, answers } = applied;
         self.use_version(catalog.version());
+        let Announcement { process, advertised, .. } = &mut self.setup.announce;
+        if self.joined && !advertised.is_empty() && catalog.version() >= warren_proto::version::STREAM_PROTOCOL {
+            self.setup
+                .client
+                .submit_later(Change::Advertise { process: *process, addresses: std::mem::take(advertised) });
+        }
         let before = self.setup.client.view().catalog();
         self.setup.client.view().publish(catalog);
         self.changes.report(self.setup.directory.events(), &before);
@@ -602,7 +619,7 @@ impl MetadataReplica {
     }
 
     fn announce(&self) {
-        let Announcement { process, name, address, zone } = self.setup.announce.clone();
+        let Announcement { process, name, address, zone, .. } = self.setup.announce.clone();
         self.setup.client.submit_later(Change::NodeUp {
             process,
             name,

@@ -21,6 +21,7 @@ const GRANTED_MAX: usize = 12;
 #[derive(Clone, Copy)]
 pub enum Need<'a> {
     Queue(Access, &'a str),
+    Exchange(Access, &'a str),
     /// Publishing to this exchange, with this routing key if it is known. For the default exchange, the queue must exist.
     Publish(&'a str, Option<&'a str>),
     /// Publishing with this user id.
@@ -55,6 +56,7 @@ impl Session {
     pub fn check(&mut self, need: Need<'_>) -> Result<(), Refusal> {
         match need {
             Need::Queue(access, name) => self.allow(Question::Queue(access, name)),
+            Need::Exchange(access, name) => self.allow(Question::Exchange(access, name)),
             Need::Publish(exchange, routing_key) => self.check_target(exchange, routing_key),
             Need::UserId(user_id) => self.allow_user_id(user_id),
             Need::Binding(source, destination, key) => self.allow_binding(source, destination, key),

@@ -1,4 +1,5 @@
-//! What a protocol with machines of its own asks of a session: its virtual host's store, its node's inbox, and calls to those.
+//! What a protocol with machines of its own asks of a session: its virtual host's store, its node's inbox, and calls to those
+//! and to streams.
 
 use std::sync::Arc;
 
@@ -8,6 +9,7 @@ use warren_machines::auth::{Device, Principal};
 use warren_machines::client::{ChannelId, RequestKind};
 use warren_machines::metadata::{Change, DeclareQueue, Kind, NodeIncarnation, Placement, Queue, place_hidden_queue};
 use warren_model::types::Table;
+use warren_proto::queue::Append;
 use warren_proto::record::Command;
 
 use super::publish::Message;
@@ -17,6 +19,8 @@ use super::{Certificate, Operation, Refusal, Session, Step};
 pub enum Call<'a> {
     /// A request to its own machine, which may name the user, and the message that goes with it.
     Own(&'a mut dyn FnMut(&Principal) -> Vec<u8>, Option<&'a Message<'a>>),
+    /// A bundle for a stream: see [`Command::Append`]. It counts as that many publishes, and needs [`Expect::Confirm`].
+    Append(&'a Message<'a>, Append),
     /// See [`Command::Room`].
     Room(u32),
 }
@@ -104,6 +108,10 @@ impl Session {
                 }
                 Command::Call { offset: 0, payload: &payload, request }
             }
+            Call::Append(bundle, append) => {
+                bundle.to_publish(&self.annotations(bundle)).encode(&mut payload);
+                Command::Append { offset: 0, payload: &payload, append }
+            }
             Call::Room(size) => Command::Room(size),
         };
         match (expect, self.ledgers.get(channel)) {
@@ -112,7 +120,12 @@ impl Session {
             (Expect::Reply(number), _) => self.ask(group, channel, RequestKind::Call(number), &command),
             (Expect::Confirm, Some(ledger)) => {
                 let tag = ledger.confirms.as_mut().expect("the channel has confirms").publish(1);
-                ledger.tally.uncounted_confirms += 1;
+                match &command {
+                    Command::Append { append, .. } => {
+                        ledger.tally.append(&mut self.tally, group, (append.messages, payload.len()), tag);
+                    }
+                    _ => ledger.tally.uncounted_confirms += 1,
+                }
                 self.queues.client(group).tell(&command, payload.len(), Some((channel, tag)), self.now_ms);
             }
         }

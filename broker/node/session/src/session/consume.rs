@@ -18,7 +18,7 @@ use super::activity::ConsumerFacts;
 use super::io::SentDelivery;
 use super::limits::CONSUMER_BYTES;
 use super::operation::Asked;
-use super::stream::StreamOptions;
+pub use super::stream::StreamOptions;
 use super::topology::check_arguments;
 use super::undecided::{Retry, decided};
 use super::{DONE, Event, Operation, Reason, Refusal, Session, Step, precondition};
@@ -43,6 +43,8 @@ pub struct Consume {
     pub expressions: Bytes,
     /// Set for the consumer of a bridge.
     pub holder: Option<queue::LeaseHolder>,
+    /// For a consumer of a stream that gets [chunks](Session::deliver_chunk). Its `arguments` are then only shown.
+    pub chunks: Option<Box<StreamOptions>>,
 }
 
 /// One consumer of a session.
@@ -141,6 +143,8 @@ impl Session {
             from: stream.from,
             filter: stream.filter,
             match_unfiltered: stream.match_unfiltered,
+            chunk_bytes: stream.chunk_bytes,
+            member: stream.member,
             expressions: consume.expressions,
             upto: consume.has_link_credit.then_some(0),
             is_mover: consume.is_mover,
@@ -149,10 +153,13 @@ impl Session {
             ..queue::Attach::default()
         };
         // The tag, arguments and filters count twice per replica: in its state machine and in its log.
-        let stored = tag.len() + attach.arguments.len() + attach.expressions.len();
+        let stored = tag.len()
+            + attach.filter.iter().map(String::len).sum::<usize>()
+            + attach.arguments.len()
+            + attach.expressions.len();
         let parsed = attach.expressions.len() * filter::MEMORY_PER_BYTE;
         let bytes = CONSUMER_BYTES + 2 * self.limits.group_size * stored + parsed;
-        let facts = self.notes_activity().then(|| ConsumerFacts {
+        let facts = (self.notes_activity() && !consume.is_mover).then(|| ConsumerFacts {
             channel: channel.number,
             tag: tag.to_owned(),
             queue: queue.name.clone(),

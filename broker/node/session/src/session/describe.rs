@@ -22,6 +22,8 @@ pub struct Details {
     pub container_id: String,
     pub channels: Vec<ChannelInfo>,
     pub device: Option<Box<DeviceInfo>>,
+    /// See [`ConnectionInfo::own`].
+    pub own: serde_json::Value,
 }
 
 /// What a connection without channels of its own tells operators instead.
@@ -69,6 +71,9 @@ pub struct ConnectionInfo {
     pub container_id: String,
     /// `None` if its protocol has channels.
     pub device: Option<Box<DeviceInfo>>,
+    /// What only its protocol's own listings show, or null.
+    #[serde(default, skip_serializing_if = "serde_json::Value::is_null")]
+    pub own: serde_json::Value,
     /// The SASL mechanism that was used.
     pub auth_mechanism: String,
     /// The result of the TLS handshake; `None` without TLS.
@@ -200,6 +205,7 @@ impl Session {
                 .as_ref()
                 .map_or((self.io.heartbeat_ms / 1_000) as u16, |device| device.keep_alive_s),
             device: details.device,
+            own: details.own,
             frame_max: details.frame_max,
             channel_max: details.channel_max,
             client_properties: self.login.client_properties.unpack(),

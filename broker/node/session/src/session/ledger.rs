@@ -3,6 +3,7 @@
 
 use std::collections::BTreeSet;
 
+use bytes::Bytes;
 use rustc_hash::FxHashMap;
 use warren_directory::direct_reply::AcceptedReply;
 use warren_directory::statistics::{ChannelTally, ClientGauges};
@@ -10,7 +11,7 @@ use warren_machines::client::ChannelId;
 use warren_machines::metadata::Kind;
 use warren_model::message::content::Content;
 use warren_model::output::Output;
-use warren_proto::record::{Delivery, NumberRange, Outcome};
+use warren_proto::record::{ChunkHead, Delivery, NumberRange, Outcome};
 
 use super::activity::Activity;
 use super::confirm::{Confirm, Confirms};
@@ -162,6 +163,21 @@ impl Session {
             self.trace_delivery(channel, group, &delivery.payload, redelivered);
         }
         Some(written)
+    }
+
+    /// Records that the client gets a chunk of a stream, and calls `write` with its head and its entries.
+    pub fn deliver_chunk(
+        &mut self,
+        channel: ChannelId,
+        chunk: &Delivery,
+        write: impl FnOnce(&mut Output, ChunkHead, Bytes),
+    ) {
+        let found = self.ledgers.get(channel).zip(self.consumers.get(&chunk.consumer));
+        let Some(((ledger, consumer), head)) = found.zip(ChunkHead::read(&chunk.payload)) else { return };
+        write(&mut self.io.output, head, chunk.payload.slice(ChunkHead::LEN..));
+        let (group, len) = (consumer.group, u32::try_from(chunk.payload.len()).unwrap_or(u32::MAX));
+        ledger.tally.queue(&mut self.tally, group, Kind::Stream).deliver_no_ack += u64::from(head.messages);
+        self.track_delivery(SentDelivery { consumer: chunk.consumer, group, message: None, len });
     }
 
     /// Assigns the next delivery tag to a message that the protocol has made itself.

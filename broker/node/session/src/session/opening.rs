@@ -54,6 +54,8 @@ pub struct Greeting {
     /// The ways in which this client can log in.
     pub mechanisms: Vec<Mechanism>,
     pub cluster_name: String,
+    /// Whether the client has come with TLS.
+    pub is_encrypted: bool,
     /// Client libraries enable features by product and version, so those are of the RabbitMQ that it is compatible with.
     pub properties: [(&'static str, String); 6],
 }
@@ -108,7 +110,12 @@ impl Session {
             ("product", "RabbitMQ".to_owned()),
             ("version", warren_model::RABBITMQ_VERSION.to_owned()),
         ];
-        Greeting { mechanisms: self.mechanisms().collect(), cluster_name, properties }
+        Greeting {
+            mechanisms: self.mechanisms().collect(),
+            cluster_name,
+            is_encrypted: self.login.tls.is_some(),
+            properties,
+        }
     }
 
     /// Keeps what the client says of itself, for listings.

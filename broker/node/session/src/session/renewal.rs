@@ -13,6 +13,9 @@ use super::{Effect, Event, Reason, Refusal, Session};
 /// The wall clock may be corrected while a timer runs, so an idle session reads it this often.
 const CLOCK_POLL_MS: u64 = 15_000;
 
+/// The text of [`Event::Renewed`] if the secret itself is refused, and not the virtual host.
+pub const SECRET_REFUSED: &str = "New secret was refused by one of the backends";
+
 /// The steps of a renewal. Input waits meanwhile.
 pub(super) enum Renewal {
     /// The backends check the token.
@@ -83,7 +86,7 @@ impl Session {
             Err(reason) => reason,
         };
         tracing::warn!(peer = %self.endpoints.peer, user = %self.user, reason = %printable(&reason), "a new token was refused");
-        self.end_renewal(Err(Refusal::new(Reason::NoVhostAccess, "New secret was refused by one of the backends")));
+        self.end_renewal(Err(Refusal::new(Reason::NoVhostAccess, SECRET_REFUSED)));
     }
 
     pub(super) fn continue_renewal(&mut self) {

@@ -1,7 +1,7 @@
 //! What a channel can ask of its session, and the answers.
 
 use warren_machines::client::ChannelId;
-use warren_machines::metadata::{Change, Destination};
+use warren_machines::metadata::{Change, Destination, SuperStream};
 use warren_model::name::QueueName;
 use warren_model::types::Table;
 use warren_proto::queue::Delete;
@@ -28,6 +28,10 @@ pub enum Request<'a> {
     DeclareQueue { new: NewQueue<'a>, is_counted: bool },
     /// Deletes a queue, if it exists.
     DeleteQueue(&'a str, Delete),
+    /// Makes a super stream in one change: see [`SuperStream::declaration`].
+    DeclareSuperStream(SuperStream),
+    /// Deletes one with its partitions, in one change. Is refused unless it exists.
+    DeleteSuperStream(&'a str),
     /// Declares an exclusive queue with a generated name.
     DeclareTemporary,
     /// Deletes such a queue. A channel that ends need not wait for that.
@@ -93,6 +97,8 @@ impl Session {
             Request::ObserveQueue(name) => self.inspect_queue(channel, name, true, false),
             Request::DeclareQueue { new, is_counted } => self.declare_queue(channel, &new, is_counted),
             Request::DeleteQueue(name, delete) => self.delete_queue(channel, name, delete),
+            Request::DeclareSuperStream(new) => self.declare_super_stream(channel, new),
+            Request::DeleteSuperStream(name) => self.delete_super_stream(channel, name),
             Request::DeclareTemporary => self.declare_temporary(channel),
             Request::DeleteTemporary(name) => self.delete_temporary(channel, name),
             Request::Barrier => self.change(channel, Change::NoOp, Operation::Change),

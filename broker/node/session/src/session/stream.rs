@@ -4,7 +4,7 @@ use warren_machines::metadata::arguments::age_ms;
 use warren_machines::metadata::{Kind, Queue};
 use warren_model::types::Value;
 use warren_model::types::term;
-use warren_proto::queue::{StreamFrom, stream_from::At};
+use warren_proto::queue::{Member, StreamFrom, stream_from::At};
 
 use super::consume::{Consume, refuse_argument};
 use super::{Reason, Refusal, precondition};
@@ -14,19 +14,26 @@ const FILTER: &str = "x-stream-filter";
 const MATCH_UNFILTERED: &str = "x-stream-match-unfiltered";
 
 /// What a consumer's arguments say about reading a stream. Empty for other types of queues.
-#[derive(Debug, Default, PartialEq)]
-pub(super) struct StreamOptions {
-    pub(super) from: Option<StreamFrom>,
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct StreamOptions {
+    pub from: Option<StreamFrom>,
     /// Only messages with one of these filter values are delivered; empty: all messages.
-    pub(super) filter: Vec<String>,
+    pub filter: Vec<String>,
     /// Messages without a filter value are delivered as well.
-    pub(super) match_unfiltered: bool,
+    pub match_unfiltered: bool,
+    /// These two are as in [`Attach`](warren_proto::queue::Attach). No argument sets them.
+    pub chunk_bytes: u32,
+    pub member: Option<Member>,
 }
 
 impl StreamOptions {
     /// Reads a consumer's arguments. Refuses arguments that the queue's type does not support and an invalid offset.
     /// Refuses a stream's consumer without a prefetch limit or with automatic acknowledgement, unless it has link credit.
     pub(super) fn of(queue: &Queue, consume: &Consume) -> Result<Self, Refusal> {
+        if let Some(chunks) = &consume.chunks {
+            let no_stream = || Refusal::new(Reason::NotFound, format!("{} is not a stream", queue.resource()));
+            return (queue.kind == Kind::Stream).then(|| Self::clone(chunks)).ok_or_else(no_stream);
+        }
         let arguments = &consume.arguments;
         let unknown: &[&str] = match queue.kind {
             Kind::Classic | Kind::Quorum => &[OFFSET, FILTER, MATCH_UNFILTERED],
@@ -65,6 +72,7 @@ impl StreamOptions {
             from: Some(StreamFrom { at: Some(at), not_before_ms: 0 }),
             filter,
             match_unfiltered: matches!(arguments.get(MATCH_UNFILTERED), Some(Value::Bool(true))),
+            ..Self::default()
         })
     }
 }

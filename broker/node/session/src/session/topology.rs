@@ -287,7 +287,7 @@ impl Session {
 
     /// Refuses a new queue, exchange or binding if those that exist take too much memory. Connections with many
     /// declarations are refused first. A virtual host that uses less than an equal share is never refused.
-    fn count_declaration(&mut self, arguments: &Table) -> Result<(), Refusal> {
+    pub(super) fn count_declaration(&mut self, arguments: &Table) -> Result<(), Refusal> {
         self.declarations += 1 + arguments.to_bytes().len() / 1_024;
         let limit = self.limits.topology_bytes_max;
         let max = if self.declarations > FEW_DECLARATIONS { limit / 4 * 3 } else { limit };

@@ -12,7 +12,7 @@ use super::grants::Purpose;
 use warren_directory::metadata::LAG_POLL_MS;
 use warren_machines::auth::Denial;
 use warren_machines::client::ChannelId;
-use warren_machines::metadata::{DeclareExchange, DeclareQueue, Destination};
+use warren_machines::metadata::{DeclareExchange, DeclareQueue, Destination, SuperStream};
 use warren_model::types::Table;
 use warren_proto::queue::Delete;
 
@@ -46,6 +46,8 @@ pub(super) enum Retry {
         is_counted: bool,
     },
     DeleteQueue(String, Delete),
+    DeclareSuperStream(SuperStream),
+    DeleteSuperStream(String),
     Purge(String),
     Get {
         queue: String,
@@ -156,6 +158,8 @@ impl Session {
             }
             Retry::DeclareQueue { declare, is_counted } => self.declare(channel, declare, is_counted),
             Retry::DeleteQueue(name, delete) => self.delete_queue(channel, &name, delete),
+            Retry::DeclareSuperStream(new) => self.declare_super_stream(channel, new),
+            Retry::DeleteSuperStream(name) => self.delete_super_stream(channel, &name),
             Retry::Purge(name) => self.purge(channel, &name),
             Retry::Get { queue, no_ack } => self.get(channel, &queue, no_ack),
             Retry::Consume { id, queue, group, tag, consume } => {

@@ -65,7 +65,7 @@ impl Admin {
         let mut notes = self.import(None, &definitions.to_string(), None, true).await?.notes;
         notes.extend(name_note);
         for store in selected.iter().flatten().filter(|queue| queue.role() == Role::Store) {
-            let (members, size): (Vec<_>, _) = (self.nodes().into_keys().collect(), self.info.reconciler.group_size);
+            let (members, size) = self.places();
             let placement = place_hidden_queue(&self.view.catalog(), self.directory.node(), &members, size);
             self.submit(Change::DeclareStore {
                 vhost: store.vhost.as_str().into(),

@@ -74,9 +74,14 @@ pub(super) fn of(
             .iter()
             .any(|one| one[field] == client["user"] && !(is_elsewhere && one["vhost"] == vhost))
     };
-    let speaks_other = |one: &Value| text(one, "protocol").contains("stream");
     let clients = &listing.connections;
-    find(clients, "protocol", &speaks_other, "clients use protocols that Warren lacks");
+    find(
+        clients,
+        "user",
+        &|one| text(one, "protocol").contains("stream"),
+        "clients of the stream protocol are not relayed, and change their address at the switch; their stored offsets and \
+         their producers' sequences are not moved",
+    );
     find(
         clients,
         "user",

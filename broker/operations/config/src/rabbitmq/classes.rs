@@ -9,7 +9,7 @@ use crate::sections::settings::{Entry, Note};
 
 /// An unknown key below these may be a restriction.
 const GUARDED: &str =
-    "{ssl_options,*.ssl_options,auth_*,management,prometheus,definitions,mqtt,web_mqtt,stomp,web_stomp}";
+    "{ssl_options,*.ssl_options,auth_*,management,prometheus,definitions,mqtt,web_mqtt,stomp,web_stomp,stream}";
 
 static ROWS: LazyLock<Vec<Row>> = LazyLock::new(|| rows(include_str!("classes.txt")));
 

@@ -286,6 +286,8 @@ fn flatten(key: &str, term: &Term, place: Place, locate: &mut dyn FnMut(&str) ->
             | "mqtt.listeners.ssl"
             | "stomp.listeners.tcp"
             | "stomp.listeners.ssl"
+            | "stream.listeners.tcp"
+            | "stream.listeners.ssl"
             | "auth_mechanisms"
             | "management.cors.allow_origins"
             | NODES,

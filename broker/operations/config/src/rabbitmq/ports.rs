@@ -1,4 +1,4 @@
-//! The listeners of a protocol that RabbitMQ has in two plugins, such as `rabbitmq_mqtt` and `rabbitmq_web_mqtt`.
+//! The listeners of a protocol that RabbitMQ has in one or two plugins, such as `rabbitmq_mqtt` and `rabbitmq_web_mqtt`.
 
 use std::collections::BTreeSet;
 
@@ -10,26 +10,30 @@ use crate::sections::settings::{Entry, Translation};
 use crate::values::Value;
 
 /// Translates the listeners and the origins of the section `name`. As in RabbitMQ, a listener opens only if its plugin is
-/// `enabled`. The default ports are those for TCP, WebSocket, and WebSocket with TLS.
+/// `enabled`. The default ports are that for TCP, and perhaps those for WebSocket without and with TLS.
 pub fn translate_ports(
     name: &str,
-    [tcp_port, web_port, web_tls_port]: [&str; 3],
+    ports: &[&str],
     enabled: &BTreeSet<String>,
     entries: &mut Vec<Entry>,
     out: &mut Translation,
 ) -> Result<(), Error> {
     let web_name = format!("web_{name}");
-    if let Some((items, place)) = take_list(entries, &format!("{web_name}.allow_origins")) {
-        let origins = items.into_iter().map(|item| item.value).collect();
-        out.set(&format!("{name}.websocket_allow_origins"), Value::List(origins), &place);
-    }
     let default = |port| Some((vec![address(everywhere(), port)], Place::Default));
-    let all = [
-        (name, "listen", listeners(entries, &format!("{name}.listeners.tcp"))?.or_else(|| default(tcp_port))),
+    let mut all = vec![
+        (name, "listen", listeners(entries, &format!("{name}.listeners.tcp"))?.or_else(|| default(ports[0]))),
         (name, "tls_listen", listeners(entries, &format!("{name}.listeners.ssl"))?),
-        (&web_name, "websocket_listen", web(entries, &web_name, "tcp", web_port)?.or_else(|| default(web_port))),
-        (&web_name, "websocket_tls_listen", web(entries, &web_name, "ssl", web_tls_port)?),
     ];
+    if let [_, web_port, web_tls_port] = *ports {
+        if let Some((items, place)) = take_list(entries, &format!("{web_name}.allow_origins")) {
+            let origins = items.into_iter().map(|item| item.value).collect();
+            out.set(&format!("{name}.websocket_allow_origins"), Value::List(origins), &place);
+        }
+        all.extend([
+            (&*web_name, "websocket_listen", web(entries, &web_name, "tcp", web_port)?.or_else(|| default(web_port))),
+            (&web_name, "websocket_tls_listen", web(entries, &web_name, "ssl", web_tls_port)?),
+        ]);
+    }
     for (plugin, option, given) in all {
         let (plugin, Some((addresses, place))) = (format!("rabbitmq_{plugin}"), given) else { continue };
         if plugins::is_active(&plugin, enabled) {

@@ -34,6 +34,8 @@ pub struct Listener {
     pub tls: Option<(&'static str, Settings)>,
     /// `None` unless its clients connect with WebSocket.
     pub websocket: Option<WebSocket>,
+    /// The host and the port that other nodes tell clients, if its protocol does that and it is enabled.
+    pub advertised: Option<(String, u16)>,
 }
 
 /// What a listener accepts in the handshake of WebSocket.
@@ -80,7 +82,24 @@ impl Config {
 
 impl Listener {
     pub fn new(serves: Serves, names: &'static [&str], purpose: &'static str, addresses: &[Address]) -> Self {
-        Self { serves, names, purpose, addresses: addresses.to_vec(), expects_proxy: false, tls: None, websocket: None }
+        let (expects_proxy, tls, websocket, advertised) = Default::default();
+        Self { serves, names, purpose, addresses: addresses.to_vec(), expects_proxy, tls, websocket, advertised }
+    }
+
+    /// Has it advertised with this host and port. If they are empty and 0, they are those of its first address, and the machine's
+    /// name stands for all interfaces.
+    pub fn advertise(self, host: &str, port: u16) -> Self {
+        let advertised = self.addresses.first().map(|first| {
+            let own =
+                || if first.is_unspecified() { warren_host::process::host_name() } else { first.host().to_owned() };
+            (if host.is_empty() { own() } else { host.to_owned() }, if port == 0 { first.port() } else { port })
+        });
+        Self { advertised, ..self }
+    }
+
+    /// Its name, with what it advertises.
+    pub fn advertisement(&self) -> Option<(String, (String, u16))> {
+        Some((self.name().to_owned(), self.advertised.clone()?))
     }
 
     pub fn proxy(self, expects_proxy: bool) -> Self {
@@ -118,7 +137,16 @@ mod tests {
         assert_eq!(those(|listener| listener.expects_proxy), ["http", "https"]);
         assert_eq!(
             those(|listener| listener.tls.is_some()),
-            ["amqp/ssl", "mqtt/ssl", "https/web-mqtt", "stomp/ssl", "https/web-stomp", "https", "https/prometheus"]
+            [
+                "amqp/ssl",
+                "mqtt/ssl",
+                "https/web-mqtt",
+                "stomp/ssl",
+                "https/web-stomp",
+                "stream/ssl",
+                "https",
+                "https/prometheus"
+            ]
         );
     }
 }

@@ -189,14 +189,12 @@ pub(super) fn queries() -> Vec<Command> {
             .verb("environment")
             .prepare(|plan| if plan.request.is_set("used") { plan.list_nothing() } else { Ok(()) })
             .output(output::deprecated),
-        command("list_stream_connections", "For scripts: there are no connections of the stream protocol and the like")
+        command("list_channel_interceptors", "For scripts: there are no channel interceptors and the like")
             .hidden()
-            .ignores("[COLUMNS]... --stream=STREAM --reference=REFERENCE")
+            .ignores("[COLUMNS]...")
             .aliases(
-                "list_channel_interceptors \
-                 list_operator_policies_with_classic_queue_mirroring \
-                 list_policies_with_classic_queue_mirroring list_stream_consumer_groups list_stream_consumers \
-                 list_stream_group_consumers list_stream_publishers list_trust_store_certificates",
+                "list_operator_policies_with_classic_queue_mirroring \
+                 list_policies_with_classic_queue_mirroring list_trust_store_certificates",
             )
             .prepare(Plan::list_nothing),
         command("discover_peers", "Lists the nodes that the node knows of")

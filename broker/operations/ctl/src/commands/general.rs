@@ -63,10 +63,7 @@ pub(super) fn commands() -> Vec<Command> {
             .banner("Status of queue {queue} on node {called} ...")
             .framed(""),
         command("stream_status <QUEUE>", "A stream's replicas: offsets are positions in the log")
-            .arg(
-                "--tracking",
-                "Shows the stored offsets of the stream's readers instead; clients of AMQP 0-9-1 store none",
-            )
+            .arg("--tracking", "Shows its stored offsets and its producers' sequences instead")
             .banner("Status of stream {queue} on node {called} ...")
             .framed("")
             .prepare(tracking),
@@ -208,11 +205,10 @@ pub(super) fn tags() -> clap::Arg {
     arg("--tags=TAGS", "The virtual host's tags, separated by commas").value_delimiter(',').action(ArgAction::Append)
 }
 
-/// No offsets of readers are stored, so with `--tracking` the node only checks that the queue exists.
 fn tracking(plan: &mut Plan) -> Result<(), Exit> {
     if plan.request.is_set("tracking") {
-        plan.request.verb = "quorum_status".to_owned();
-        plan.output = Some(|shown| Ok(shown.style.rows(&shown.plan.columns, &[])));
+        plan.request.verb = "list_stream_tracking".to_owned();
+        plan.request.set("stream", plan.request.name("queue").to_owned());
     }
     Ok(())
 }

@@ -140,7 +140,7 @@ impl Progress {
                 self.has_queue
             }
             (Kind::Part(part), _) if self.has_queue => {
-                self.bar.inc(part.messages.len() as u64);
+                self.bar.inc(part.count());
                 true
             }
             (Kind::End(_), Some(_)) => true,

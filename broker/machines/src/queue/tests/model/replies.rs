@@ -65,6 +65,7 @@ impl Model {
             | Command::Fenced(_)
             | Command::Modify(_)
             | Command::Restore { .. }
+            | Command::Append { .. }
             | Command::Lease(_)
             | Command::Read(_)
             | Command::EndHandover

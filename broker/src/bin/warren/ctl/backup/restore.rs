@@ -22,6 +22,8 @@ struct Target {
     /// How many of its messages were sent, and how many of these are known to be committed.
     sent: u64,
     restored: u64,
+    /// How many records these are: a stream has many messages in one.
+    records: u64,
 }
 
 impl Job<'_> {
@@ -50,7 +52,7 @@ impl Job<'_> {
         })?;
         let target = |(queue, group): (Queue, Option<u64>)| {
             let queue = Queue { name: call.new_name.clone().unwrap_or(queue.name), ..queue };
-            Some(Target { queue, group: group?, sent: 0, restored: 0 })
+            Some(Target { queue, group: group?, sent: 0, restored: 0, records: 0 })
         };
         let mut targets: Vec<_> = header.queues.into_iter().zip(row.groups).map(target).collect();
         let uploaded = or_interrupted(self.upload(reader, &mut nodes, &mut targets)).await;
@@ -83,10 +85,9 @@ impl Job<'_> {
                 Kind::Part(part) => {
                     let target = targets.get_mut(position).ok_or_else(not_understood)?;
                     let Some(target) = target.as_mut().filter(|_| !part.messages.is_empty()) else { continue };
-                    target.sent += part.messages.len() as u64;
-                    nodes
-                        .call::<()>(encode(Kind::Part(Part { group: target.group, first: target.restored, ..part })))
-                        .await?;
+                    let first = target.records;
+                    (target.sent, target.records) = (target.sent + part.count(), first + part.messages.len() as u64);
+                    nodes.call::<()>(encode(Kind::Part(Part { group: target.group, first, ..part }))).await?;
                     bar.inc(target.sent - target.restored);
                     target.restored = target.sent;
                 }

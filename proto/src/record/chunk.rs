@@ -1,0 +1,49 @@
+//! Chunks: deliveries that hold consecutive messages of a stream, in the entries of the stream protocol.
+
+use bytes::{Buf as _, BufMut as _};
+
+/// What precedes the entries in a chunk's payload.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct ChunkHead {
+    /// The offset of the first message. It is below the consumer's start if that lies within a sub-entry.
+    pub first: u64,
+    /// The number of messages, which have consecutive offsets.
+    pub messages: u32,
+    /// The number of entries. A sub-entry has several messages.
+    pub entries: u16,
+    /// When the stream got the first message, in milliseconds since 1970.
+    pub time_ms: u64,
+    /// The offset at which the stream's last bundle or single message began when the chunk was read.
+    pub last: u64,
+}
+
+impl ChunkHead {
+    /// The length of its encoding in bytes.
+    pub const LEN: usize = 30;
+
+    /// The offset after the last message.
+    pub fn end(&self) -> u64 {
+        self.first.saturating_add(self.messages.into())
+    }
+
+    /// Overwrites the first [`Self::LEN`] bytes of a payload, and panics if it is shorter.
+    pub fn write(&self, mut payload: &mut [u8]) {
+        payload.put_u64_le(self.first);
+        payload.put_u32_le(self.messages);
+        payload.put_u16_le(self.entries);
+        payload.put_u64_le(self.time_ms);
+        payload.put_u64_le(self.last);
+    }
+
+    /// `None` if the payload is too short.
+    pub fn read(payload: &[u8]) -> Option<Self> {
+        let mut head = payload.get(..Self::LEN)?;
+        Some(Self {
+            first: head.get_u64_le(),
+            messages: head.get_u32_le(),
+            entries: head.get_u16_le(),
+            time_ms: head.get_u64_le(),
+            last: head.get_u64_le(),
+        })
+    }
+}

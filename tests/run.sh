@@ -47,7 +47,7 @@ SUITES=("${QUICK[@]}" "${LONG[@]}" clients strict image logins mqtt oracle migra
 WAITING=(chaos hostile durability operations interop)
 ALONE=(strict image upgrade soak)
 # The modules of tests/durability that make the suite `durability`. All others are `operations`.
-DURABILITY=(amqp10 broadcasts consumers dead_letters delays dormancy drill kills liveness members minority mqtt nodes releases stomp streams transactions)
+DURABILITY=(amqp10 broadcasts consumers dead_letters delays dormancy drill kills liveness members minority mqtt nodes releases stomp stream_protocol streams transactions)
 export PROPTEST_RNG_SEED=${PROPTEST_RNG_SEED:-1}
 
 [ "${1:-}" != fresh ] || exec "$TOP/tests/install/fresh.sh" "${@:2}"
@@ -194,13 +194,13 @@ seeds() {
 fuzz() {
   local new=$WORK/corpus log=$WORK/fuzz-run.log runs target
   install_tool cargo-fuzz
-  for target in frame amqp10 mqtt stomp websocket; do
+  for target in frame amqp10 mqtt stomp stream websocket; do
     mkdir -p "$new/$target"
     # cargo-fuzz needs nightly flags, which RUSTC_BOOTSTRAP enables on the stable compiler. New inputs go to the first
     # directory; the seeds in the second are only read.
     RUSTC_BOOTSTRAP=1 CARGO_TARGET_DIR=$CARGO_TARGET_DIR/fuzz \
       cargo fuzz run --fuzz-dir broker/tools/fuzz "$target" --sanitizer none "$new/$target" "broker/tools/fuzz/corpus/$target" \
-      -- -max_total_time=$(((${FUZZ_S:-20} + 4) / 5)) -artifact_prefix="$WORK/" -verbosity=0 -print_final_stats=1 2>&1 |
+      -- -max_total_time=$(((${FUZZ_S:-20} + 5) / 6)) -artifact_prefix="$WORK/" -verbosity=0 -print_final_stats=1 2>&1 |
       sed '/ # Uses: [0-9]*$/d' | tee "$log"
     runs=$(awk '/^stat::number_of_executed_units:/ { print $2 }' "$log")
     [ "${runs:-0}" -gt 0 ] || die "The fuzzer has tried no input"

@@ -9,7 +9,8 @@
 #   If MQTT_BASE is set, its nodes also serve MQTT from that port on, with `mqtt.prefetch` set to MQTT_PREFETCH.
 #   If STOMP_BASE is set, they serve STOMP from that port on, and over WebSocket from 20 above it.
 #   If STREAM_BASE is set, they serve the stream protocol from that port on, and advertise the host localhost.
-# WARREN_BENCH_RABBITMQ_BASE (5681): another first port. MQTT_BASE is 10 above it, mosquitto's port 20, and STOMP_BASE 40.
+# WARREN_BENCH_RABBITMQ_BASE (5681): another first port. MQTT_BASE is 10 above it, mosquitto's port 20, STOMP_BASE 40 and
+#   STREAM_BASE 80.
 # WARREN_BIN: a directory with the program `warren` to use, instead of building it. An older program may not know today's
 #   options, so the directory `deploy` of its own commit may lie beside it.
 # WARREN_BENCH_DIR (~/.cache/warren-bench): the cluster's data, on the disk that is to be measured.
@@ -67,6 +68,9 @@ prepare() {
 # Has the brokers serve STOMP.
 with_stomp() { export WARREN_STOMP_BASE=$((WARREN_AMQP_BASE + 110)) STOMP_BASE=$((RABBITMQ_BASE + 40)); }
 
+# The same for the stream protocol.
+with_stream() { export WARREN_STREAM_BASE=$((WARREN_AMQP_BASE + 150)) STREAM_BASE=$((RABBITMQ_BASE + 80)); }
+
 # python_with NAME PACKAGE: sets PYTHON to that of the environment NAME, in which PACKAGE is installed.
 python_with() {
   PYTHON=$BENCH/$1/bin/python
@@ -99,6 +103,8 @@ base_of() {
     warren-amqp) echo "$WARREN_AMQP_BASE" ;;
     warren-mqtt) echo "$WARREN_MQTT_BASE" ;;
     warren-stomp) echo "$WARREN_STOMP_BASE" ;;
+    warren-stream) echo "$WARREN_STREAM_BASE" ;;
+    *-stream) echo "$STREAM_BASE" ;;
     mosquitto-*) echo "$MOSQUITTO_PORT" ;;
     *-amqp) echo "$RABBITMQ_BASE" ;;
     *-mqtt) echo "$RABBITMQ_MQTT_BASE" ;;
@@ -174,7 +180,7 @@ cleanup() {
 }
 
 # perf FILE OPTION...: one run against $broker; its result goes to FILE.json, or its error stays in FILE.err.
-# With $stomp set, publishers and consumers speak STOMP.
+# With $speaks set to stomp or stream, publishers and consumers speak that protocol.
 perf() {
   local file=$1 base n pid options=() scheme=${scheme:-amqp} query=''
   shift
@@ -186,7 +192,7 @@ perf() {
   fi
   for n in $(seq 0 $((nodes - 1))); do
     options+=(--uri "$scheme://${login:-guest:guest}@127.0.0.1:$((base + n))$query")
-    [ -z "${stomp:-}" ] || options+=(--stomp-port $(($(scheme=stomp base_of "$broker") + n)))
+    [ -z "${speaks:-}" ] || options+=("--$speaks-port" $(($(scheme=$speaks base_of "$broker") + n)))
     [ "$spread" = 1 ] || break
   done
   if ! "$PERF" "${options[@]}" --quiet --json "$file.json" "$@" >"$file.txt" 2>"$file.err"; then

@@ -20,6 +20,7 @@
 #            K  a million waiting messages without keys, with 1,000 keys, and with a million: memory and rate
 #            L  120 messages/s over 6 queues, each confirmed and acknowledged: the processor time for one
 #            S  as a and b, over STOMP with receipts
+#            T  the stream protocol: publishing with 10,000 unconfirmed, following, and replaying 10 million messages
 # Default: 3 rounds of 10 s each after 3 s of warmup, all workloads, 3 nodes, 200,000 waiting messages; all connections
 # go to the first node, or are spread over the nodes with --spread. Messages are persistent and the queues durable where
 # nothing else is said; RabbitMQ is measured with quorum queues, and with classic queues, which only one node has.
@@ -35,7 +36,7 @@ TOP=$(cd "$(dirname "${BASH_SOURCE[0]}")/../.." && pwd)
 # shellcheck source-path=SCRIPTDIR source=workloads.sh
 . "$TOP/tests/bench/workloads.sh"
 
-out='' rounds=3 seconds=10 warmup=3 only='' workloads=abcdefghijklmnopqrstuvwxyzDGKLS spread=0 nodes=3 waiting=200000
+out='' rounds=3 seconds=10 warmup=3 only='' workloads=abcdefghijklmnopqrstuvwxyzDGKLST spread=0 nodes=3 waiting=200000
 sync_ms=0 read_ms=0
 while [ $# -gt 0 ]; do
   case $1 in
@@ -57,12 +58,13 @@ while [ $# -gt 0 ]; do
   shift 2
 done
 # shellcheck disable=SC2015 # each of them must hold
-[ -n "$out" ] && [[ $rounds$waiting =~ ^[1-9][0-9]*$ ]] && [[ $workloads =~ ^[a-zDGKLS]+$ ]] && [[ $nodes =~ ^[1-9]$ ]] &&
+[ -n "$out" ] && [[ $rounds$waiting =~ ^[1-9][0-9]*$ ]] && [[ $workloads =~ ^[a-zDGKLST]+$ ]] && [[ $nodes =~ ^[1-9]$ ]] &&
   [[ $sync_ms =~ ^[0-9]+(\.[0-9]+)?$ ]] && [[ $read_ms =~ ^[0-9]+(\.[0-9]+)?$ ]] &&
   [[ $only =~ ^(warren|rabbitmq|)$ ]] || { usage >&2; exit 64; }
 
 prepare "$only"
 [[ $workloads != *S* ]] || with_stomp
+[[ $workloads != *T* ]] || with_stream
 { facts; echo "rounds=$rounds"; echo "seconds=$seconds"; echo "warmup=$warmup"; echo "waiting=$waiting"; } >"$out/runs/facts"
 for round in $(seq "$rounds"); do
   order=("${brokers[@]}")

@@ -8,6 +8,9 @@ SETTLE_S=5
 # The size of the workers' backlog.
 JOBS=60000
 
+# The length of the stream that is replayed.
+REPLAYED=10000000
+
 # The number of messages and of queues in the large fanout.
 DOCUMENTS=5 DEVICES=500
 
@@ -126,6 +129,19 @@ documents() {
   run fill --messages 0 --delete "${fanout[@]}"
 }
 
+# Publishes to a stream and reads it with the stream protocol. The replay is that of a stream that is no longer written.
+streams() {
+  local speaks=stream kind=(--queue-type stream --confirm 10000) replayed=(--queue-prefix "bench-$round-replay")
+  timed stream100 --size 100 --publish-only "${kind[@]}"
+  timed stream1k --size 1024 --publish-only "${kind[@]}"
+  timed streamtail --size 100 "${kind[@]}"
+  timed streamone --size 100 --queue-type stream --confirm 1
+  run fill --messages "$REPLAYED" --size 100 --publish-only "${replayed[@]}" "${kind[@]}"
+  # RabbitMQ counts a stream's messages only every five seconds.
+  sleep $((2 * SETTLE_S))
+  run replay --drain --delete "${replayed[@]}" --queue-type stream
+}
+
 measure() {
   local durable=(--persistent)
   if [ "$broker" = rabbitmq ]; then durable+=(--queue-type quorum); fi
@@ -169,8 +185,9 @@ measure() {
   ! wants u || timed u --size 1024 --confirm 100 --queues 100 --publishers 100 --consumers 100 "${durable[@]}"
   ! wants y || calls "${durable[@]}"
   ! wants L || light "${durable[@]}"
-  ! wants S || stomp=1 timed stomp16 --size 16 --confirm 1000 "${durable[@]}"
-  ! wants S || stomp=1 timed stomp1k --size 1024 --confirm 1000 "${durable[@]}"
+  ! wants S || speaks=stomp timed stomp16 --size 16 --confirm 1000 "${durable[@]}"
+  ! wants S || speaks=stomp timed stomp1k --size 1024 --confirm 1000 "${durable[@]}"
+  if wants T && [ "$broker" != classic ]; then streams; fi
   durable+=(--protocol amqp10)
   ! wants v || timed v --size 16 --confirm 1000 "${durable[@]}"
   ! wants w || timed w --size 1024 --confirm 1000 "${durable[@]}"

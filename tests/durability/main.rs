@@ -45,6 +45,7 @@ mod repair;
 mod slow_disks;
 mod starts;
 mod stomp;
+mod stream_protocol;
 mod streams;
 mod tls;
 mod tls_settings;

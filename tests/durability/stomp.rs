@@ -16,13 +16,13 @@ fn start(keys: &str) -> Cluster {
     cluster
 }
 
-fn ctl(cluster: &Cluster, command: &str) -> String {
+pub(crate) fn ctl(cluster: &Cluster, command: &str) -> String {
     let arguments = Vec::from_iter(["-s"].into_iter().chain(command.split(' ')));
     cluster.ctl(0, &arguments).unwrap_or_else(|error| panic!("{command}: {error}"))
 }
 
 #[track_caller]
-fn await_rows(cluster: &Cluster, command: &str, expected: &str) {
+pub(crate) fn await_rows(cluster: &Cluster, command: &str, expected: &str) {
     await_some(&format!("{command} prints {expected:?}"), PATIENCE, || {
         let printed = ctl(cluster, command).replace('\t', " ");
         let mut rows = Vec::from_iter(printed.lines());

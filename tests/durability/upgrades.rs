@@ -13,7 +13,7 @@ use warren_tests::amqp::wire::Table;
 use warren_tests::cluster::{Cluster, NODES, PATIENCE, await_some, name};
 use warren_tests::load::{Load, declare};
 use warren_tests::program::warren;
-use warren_tests::stomp;
+use warren_tests::{stomp, stream};
 
 use crate::members::ctl;
 use crate::releases::sample::{self, Origin, Sample};
@@ -39,7 +39,8 @@ impl Release {
 
     fn spawn(self, cluster: &mut Cluster, node: usize) {
         cluster.program = self.program();
-        let newer = [NEXT_VERSION, ("WARREN_STOMP_LISTEN", &cluster.stomp_address(node))];
+        let (stomp, stream) = (cluster.stomp_address(node), cluster.stream_address(node));
+        let newer = [NEXT_VERSION, ("WARREN_STOMP_LISTEN", &stomp), ("WARREN_STREAM_LISTEN", &stream)];
         cluster.spawn_with(node, if self == Self::Newer { &newer } else { &[] });
     }
 }
@@ -93,6 +94,19 @@ fn use_stomp(cluster: &Cluster, node: usize, behind: usize) {
     ctl(cluster, node, &["delete_queue", "stomp"]);
 }
 
+/// Adds bundles to a stream that has two messages from AMQP, and reads all of it on each node.
+fn use_stream_protocol(cluster: &Cluster) {
+    let mut client = stream::Client::connect(&cluster.stream_address(0));
+    client.declare_publisher("producer", "log");
+    client.publish(2..1_000);
+    for node in 0..NODES {
+        cluster.lead(node, "log", node);
+        let mut client = stream::Client::connect(&cluster.stream_address(node));
+        client.subscribe("log", stream::At::First(true), &[]);
+        client.read(0..1_000);
+    }
+}
+
 /// The files below a directory, with their contents.
 fn files(directory: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     let paths = fs::read_dir(directory).expect("it exists").map(|entry| entry.expect("it can be listed").path());
@@ -111,6 +125,10 @@ fn a_cluster_is_upgraded_rolled_back_and_upgraded_for_good() {
     // Release 0.1.0 takes the arguments for message groups, and ignores them.
     declare_ordered(&cluster, 0, "ordered").expect("every release accepts it");
     let has_groups = add_two_and_hold(&cluster, 0, "ordered") == 1;
+    let mut client = cluster.login(0).connect();
+    client.call(1, &with("log", "stream", Table::default()));
+    fill(&mut client, "log", &["0", "1"]);
+    client.close();
     let definitions = ctl(&cluster, 0, &["export_definitions"]);
     let load = Load::start(&cluster, &QUEUES, 2);
 
@@ -120,6 +138,8 @@ fn a_cluster_is_upgraded_rolled_back_and_upgraded_for_good() {
         let new = declare_ordered(&cluster, node, "new");
         assert!(has_groups || new.is_err_and(|text| text.contains("enable_feature_flag")), "a new one is refused");
         assert_eq!(add_two_and_hold(&cluster, node, "ordered"), if has_groups { 1 } else { 4 + 2 * node });
+        let opened = stream::Client::try_connect(&cluster.stream_address(node), ("guest", "guest"));
+        assert_eq!(opened.err(), (!has_groups).then_some(stream::Code::VhostRefused as u16));
         if let Some(behind) = (node + 1..NODES).next() {
             use_stomp(&cluster, node, behind);
             let refusal = cluster.ctl(behind, &["enable_feature_flag", "all"]).expect_err("a node is behind");
@@ -164,6 +184,8 @@ fn a_cluster_is_upgraded_rolled_back_and_upgraded_for_good() {
     assert_eq!(add_two_and_hold(&cluster, 0, "ordered"), if has_groups { 1 } else { 2 + 2 * NODES + 1 });
     ctl(&cluster, 0, &["set_policy", "grouped", "^(quorum|classic)$", r#"{"message-group-by": "user-id"}"#]);
     load.await_confirms(PROGRESS, PATIENCE);
+
+    use_stream_protocol(&cluster);
 
     // From now on, the older release touches no data directory, and does not get in with an empty one.
     cluster.kill(0);

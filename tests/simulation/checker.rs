@@ -132,6 +132,11 @@ pub(crate) struct Checker {
     pub(crate) drains: u64,
     /// Messages of STOMP clients that have had their receipt.
     pub(crate) receipts: u64,
+    /// Messages that clients of the stream protocol have got, and how often the member of a group was told to step down.
+    pub(crate) chunked: u64,
+    pub(crate) stepped_down: u64,
+    /// The offset up to which that group has read.
+    pub(crate) group_position: u64,
     /// Deliveries in strict order that have followed another message of their message group.
     pub(crate) successors: u64,
     pub(crate) routing: RoutingChecker,

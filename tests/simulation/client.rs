@@ -1,8 +1,9 @@
-//! Clients: they speak AMQP or STOMP, publish, consume, lose their connections and come back.
+//! Clients: they speak AMQP, STOMP or the stream protocol, publish, consume, lose their connections and come back.
 
 mod amqp10;
 mod features;
 pub(crate) mod stomp;
+pub(crate) mod stream;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -38,6 +39,10 @@ pub(crate) enum Purpose {
     Delete(usize),
     /// Reads each message of the stream once from the start, resuming after reconnects.
     Read,
+    /// Publishes to the stream alone, under a name.
+    Produce,
+    /// Reads the stream in turn with the other members of a group.
+    Member,
     /// Publishes to the exchanges of the routing workload.
     Route,
     /// Consumes from the queue of one subscriber of the routing workload, and changes its bindings.
@@ -51,6 +56,7 @@ pub(crate) enum Speaks {
     Amqp091,
     Amqp10,
     Stomp,
+    Stream,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -75,6 +81,8 @@ pub(crate) struct Client {
     mutation: Option<Mutation>,
     links: amqp10::Links,
     stomp: stomp::State,
+    stream: stream::State,
+    lasting: stream::Lasting,
     features: features::State,
     phase: Phase,
     /// When the current phase began.
@@ -141,6 +149,8 @@ impl Client {
             purpose,
             speaks,
             stomp: stomp::State::default(),
+            stream: stream::State::default(),
+            lasting: stream::Lasting::default(),
             links: amqp10::Links::default(),
             features: features::State::default(),
             phase: Phase::Offline,
@@ -183,7 +193,8 @@ impl Client {
             Purpose::Consume(_) | Purpose::Letters(_) | Purpose::Get(_) | Purpose::Read | Purpose::Subscribe(_) => {
                 self.held.is_empty() && self.links.asked.is_none()
             }
-            Purpose::Delete(_) => true,
+            Purpose::Produce => self.lasting.is_at_rest(),
+            Purpose::Delete(_) | Purpose::Member => true,
         }
     }
 
@@ -211,6 +222,7 @@ impl Client {
             Speaks::Amqp091 => &frame::PROTOCOL_HEADER,
             Speaks::Amqp10 => frame10::SASL_HEADER,
             Speaks::Stomp => stomp::CONNECT,
+            Speaks::Stream => return warren_stream::client::log_in(&mut self.out, "guest", "guest"),
         });
     }
 
@@ -221,7 +233,7 @@ impl Client {
         self.out.clear();
         self.assembling = None;
         self.next_tag = 1;
-        (self.links, self.stomp) = Default::default();
+        (self.links, self.stomp, self.stream) = Default::default();
         self.features = features::State::default();
         self.unconfirmed.clear();
         self.held.clear();
@@ -271,6 +283,7 @@ impl Client {
             Speaks::Amqp091 => {}
             Speaks::Amqp10 => return self.hear_amqp10(now_ms, options, checker),
             Speaks::Stomp => return self.hear_stomp(now_ms, options, random, checker),
+            Speaks::Stream => return self.hear_stream(now_ms, random, checker),
         }
         loop {
             match frame::decode(&mut self.read, u32::MAX) {
@@ -324,6 +337,34 @@ impl Client {
         }
     }
 
+    /// Checks a delivery from the stream, and keeps it.
+    fn read_at(
+        &mut self,
+        delivery_tag: u64,
+        redelivered: bool,
+        offset: Option<u64>,
+        body: &[u8],
+        checker: &mut Checker,
+    ) {
+        if checker.destroyed.as_ref().is_some_and(|entry| {
+            entry.is_stream && offset.is_some_and(|offset| offset <= self.position + entry.messages.len() as u64)
+        }) {
+            // The final check finds any message that the readers skip and that was not destroyed.
+            self.position = self.position.max(offset.unwrap_or(0));
+        }
+        if redelivered || offset != Some(self.position) {
+            let (id, wanted) = (self.id, self.position);
+            return checker.fail(format!("reader {id} gets offset {offset:?}, not {wanted}: {redelivered}"));
+        }
+        if self.starts_over {
+            // It was on its way during a forced recovery, after which another message may get its offset.
+            self.position += 1;
+        } else if let Some(id) = checker.read(self.id, self.position, body) {
+            self.position += 1;
+            self.held.insert(delivery_tag, id);
+        }
+    }
+
     /// Checks a delivery to a consumer, and keeps it.
     fn delivered(
         &mut self,
@@ -334,25 +375,7 @@ impl Client {
         checker: &mut Checker,
     ) {
         if self.purpose == Purpose::Read {
-            let offset = offset();
-            if checker.destroyed.as_ref().is_some_and(|entry| {
-                entry.is_stream && offset.is_some_and(|offset| offset <= self.position + entry.messages.len() as u64)
-            }) {
-                // The final check finds any message that the readers skip and that was not destroyed.
-                self.position = self.position.max(offset.unwrap_or(0));
-            }
-            if redelivered || offset != Some(self.position) {
-                let (id, wanted) = (self.id, self.position);
-                return checker.fail(format!("reader {id} gets offset {offset:?}, not {wanted}: {redelivered}"));
-            }
-            if self.starts_over {
-                // It was on its way during a forced recovery, after which another message may get its offset.
-                self.position += 1;
-            } else if let Some(id) = checker.read(self.id, self.position, body) {
-                self.position += 1;
-                self.held.insert(delivery_tag, id);
-            }
-            return;
+            return self.read_at(delivery_tag, redelivered, offset(), body, checker);
         }
         if let Purpose::Subscribe(at) = self.purpose {
             match checker.routing.delivered(at, self.connections, body, redelivered) {
@@ -630,7 +653,7 @@ impl Client {
                     },
                 );
             }
-            Purpose::Get(_) | Purpose::Delete(_) | Purpose::Feature(_) => {}
+            Purpose::Get(_) | Purpose::Delete(_) | Purpose::Feature(_) | Purpose::Produce | Purpose::Member => {}
         }
     }
 
@@ -644,6 +667,8 @@ impl Client {
         }
         match self.purpose {
             Purpose::Publish => self.publish(options, random, checker),
+            Purpose::Read if self.speaks == Speaks::Stream => self.act_on_stream(now_ms, options, random, checker),
+            Purpose::Produce | Purpose::Member => self.act_on_stream(now_ms, options, random, checker),
             Purpose::Consume(queue) if self.speaks == Speaks::Stomp => {
                 self.settle_stomp(queue, options, random, checker)
             }
@@ -722,6 +747,7 @@ impl Client {
                 Speaks::Amqp091 => self.basic_publish(id, len, options),
                 Speaks::Amqp10 => self.transfer(id.queue, &body(id, len), options),
                 Speaks::Stomp => unsent.push((id, len)),
+                Speaks::Stream => unreachable!("it cannot publish to a queue"),
             }
             self.unconfirmed.insert(self.next_tag, id);
             self.next_tag += 1;

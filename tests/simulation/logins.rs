@@ -109,7 +109,7 @@ impl Backends {
             core.act(|session| session.complete(completion));
         }
         if core.session().phase() == Phase::Running && core.session().may_work() && self.fault(30) {
-            core.act(|session| session.renew(b"token"));
+            core.act(|session| session.renew(b"token", false));
         }
         has_revoked
     }

@@ -207,6 +207,19 @@ fn random_seeds_with_stomp_violate_no_invariant() {
     assert!(sum.receipts > 0 && sum.delivered > 0, "nothing happened");
 }
 
+/// Runs a fifth as many seeds, or for a fifth of the time.
+#[test]
+fn random_seeds_with_the_stream_protocol_violate_no_invariant() {
+    let (first, count, limit) = wanted_seeds();
+    let (done, violations, sum) = seeds(client::stream::FIRST_SEED + first, count.div_ceil(5), limit / 5);
+    println!(
+        "with the stream protocol: {done} runs, {} messages in chunks, {} steps down",
+        sum.chunked, sum.stepped_down
+    );
+    assert!(violations.is_empty(), "{violations:?}");
+    assert!(sum.chunked > 0 && (sum.stepped_down > 0 || done < 10), "nothing happened");
+}
+
 /// Runs a tenth as many seeds, or for a tenth of the time.
 #[test]
 fn random_seeds_with_login_backends_violate_no_invariant() {

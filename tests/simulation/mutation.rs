@@ -211,9 +211,13 @@ pub(crate) enum Mutation {
     AnswersCommitAtOnce,
     /// STOMP's ABORT performs its transaction.
     CommitsAbort,
+    /// A stream does not know a producer by its name.
+    ForgetsProducer,
+    /// A group activates its next member before the last one has stepped down.
+    SkipsStepDown,
 }
 
-pub(crate) const ALL: [Mutation; 95] = [
+pub(crate) const ALL: [Mutation; 97] = [
     Mutation::NeverSyncs,
     Mutation::ForgetsVote,
     Mutation::ForgetsTail,
@@ -309,6 +313,8 @@ pub(crate) const ALL: [Mutation; 95] = [
     Mutation::ConfusesKeys,
     Mutation::AnswersCommitAtOnce,
     Mutation::CommitsAbort,
+    Mutation::ForgetsProducer,
+    Mutation::SkipsStepDown,
 ];
 
 /// A queue's declaration with another value of an argument that it has.
@@ -365,6 +371,7 @@ impl Mutation {
             | Self::KeepsRetainFlag => crate::devices::FIRST_SEED,
             Self::AnswersCommitAtOnce => crate::client::stomp::FIRST_SEED + 8,
             Self::CommitsAbort => crate::client::stomp::FIRST_SEED,
+            Self::ForgetsProducer | Self::SkipsStepDown => crate::client::stream::FIRST_SEED,
             _ => 1,
         }
     }

@@ -184,7 +184,7 @@ pub(crate) struct NodeProcess {
     mutation: Option<Mutation>,
     /// If clients come from outside the user table: when the faults of their backends end.
     logins_faulty_ms: Option<u64>,
-    has_stomp: bool,
+    protocol_settings: Arc<dyn std::any::Any + Send + Sync>,
     pub(crate) sessions: BTreeMap<u64, Session>,
     /// Queues whose next Raft tick is scheduled.
     pub(crate) ticking: std::collections::BTreeSet<GroupId>,
@@ -342,7 +342,7 @@ impl NodeProcess {
             exchanges: BTreeMap::new(),
             mutation,
             logins_faulty_ms: options.logins.then_some(options.faulty_ms),
-            has_stomp: options.stomp,
+            protocol_settings: protocol_settings(options),
             sessions: BTreeMap::new(),
             ticking: std::collections::BTreeSet::new(),
             alarms: BTreeMap::new(),
@@ -646,6 +646,7 @@ impl NodeProcess {
             Speaks::Amqp091 => warren_amqp091::OFFER,
             Speaks::Amqp10 => warren_amqp10::OFFER,
             Speaks::Stomp => warren_stomp::OFFER,
+            Speaks::Stream => warren_stream::OFFER,
         };
         self.open_session(key, Some(client), offer.start, now_us);
     }
@@ -671,11 +672,6 @@ impl NodeProcess {
         let endpoints = Endpoints { peer: address(40_000), local: address(5672), connected_at_ms: 0 };
         let backends = self.logins_faulty_ms.map(|ms| Backends::new(Random::new(now_us, key), ms, self.mutation));
         let first = if backends.is_some() { BackendKind::Http } else { BackendKind::Internal };
-        let settings: Arc<dyn std::any::Any + Send + Sync> = match self.has_stomp {
-            true => Arc::new(warren_stomp::settings::Settings::default()),
-            // No run reaches this limit, but it is so low that a store often rewrites its messages.
-            false => Arc::new(warren_mqtt::settings::Settings { retained_bytes_max: 1 << 20, ..Default::default() }),
-        };
         let limits = Limits {
             logins: Arc::new(Logins { chain: vec![first.into()], ..Logins::default() }),
             wall_ms: || WALL_MS.get(),
@@ -686,7 +682,7 @@ impl NodeProcess {
             unread_bytes_max: if key.is_multiple_of(3) { 500 } else { usize::MAX },
             publish_timeout_ms: 10_000,
             members: self.members.clone(),
-            protocol: Some(settings),
+            protocol: Some(Arc::clone(&self.protocol_settings)),
             ..Limits::default()
         };
         let neighbours = Neighbours { replies: self.directory.replies().clone(), ..Neighbours::default() };
@@ -807,4 +803,16 @@ pub(crate) enum Turn {
     Event(SessionEvent),
     /// Check whether something that the connection waits for has arrived.
     Look,
+}
+
+/// The settings of the one protocol that the run has beside AMQP.
+fn protocol_settings(options: &Options) -> Arc<dyn std::any::Any + Send + Sync> {
+    if options.stomp {
+        Arc::new(warren_stomp::settings::Settings::default())
+    } else if options.stream_protocol {
+        Arc::new(warren_stream::settings::Settings::default())
+    } else {
+        // No run reaches this limit, but it is so low that a store often rewrites its messages.
+        Arc::new(warren_mqtt::settings::Settings { retained_bytes_max: 1 << 20, ..Default::default() })
+    }
 }

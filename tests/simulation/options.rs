@@ -108,6 +108,8 @@ pub(crate) struct Options {
     pub(crate) amqp10: bool,
     /// The same for STOMP.
     pub(crate) stomp: bool,
+    /// Clients of the stream protocol use the stream too.
+    pub(crate) stream_protocol: bool,
     /// Whether the clients come from outside the user table.
     pub(crate) logins: bool,
     /// Whether MQTT devices work beside the other clients.
@@ -296,7 +298,8 @@ impl Options {
             amqp10: false,
             logins: (crate::logins::FIRST_SEED..crate::devices::FIRST_SEED).contains(&seed),
             devices: (crate::devices::FIRST_SEED..crate::client::stomp::FIRST_SEED).contains(&seed),
-            stomp: seed >= crate::client::stomp::FIRST_SEED,
+            stomp: (crate::client::stomp::FIRST_SEED..crate::client::stream::FIRST_SEED).contains(&seed),
+            stream_protocol: seed >= crate::client::stream::FIRST_SEED,
             batch_bytes_max: usize::MAX,
             joins: false,
             founds_alone: false,
@@ -402,6 +405,10 @@ impl Options {
             // STOMP has no headers for these arguments, and cannot address a queue and the stream with one message.
             options.queues.iter_mut().for_each(|queue| queue.letters = None);
             (options.disconnected_timeouts, options.stream) = (false, false);
+        }
+        if options.stream_protocol {
+            // A forced recovery would excuse lost sequences and offsets.
+            (options.stream, options.recovers, options.shrinks) = (true, false, false);
         }
         if options.devices {
             options.make_room_for_devices(&mut Random::new(seed, 1884));

@@ -90,6 +90,9 @@ impl World {
         let machines = self.nodes.values().filter_map(|node| node.process.as_ref());
         let machines = machines.flat_map(|process| process.replicas().map(|(_, replica)| replica.core().machine()));
         let read_to = machines.filter_map(|machine| machine.stats().offsets).map(|(_, next)| next).max();
+        if self.options.stream_protocol && Some(self.checker.group_position) < read_to {
+            unrest += &format!("the consumer group is at {} of {read_to:?}; ", self.checker.group_position);
+        }
         for seat in &self.seats {
             let reads = seat.client.purpose == Purpose::Read && Some(seat.client.position) < read_to;
             if !seat.client.is_at_rest()

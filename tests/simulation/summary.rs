@@ -21,6 +21,9 @@ pub(crate) struct Summary {
     pub(crate) drains: u64,
     /// Messages of STOMP clients that have had their receipt.
     pub(crate) receipts: u64,
+    /// Messages that clients of the stream protocol have got, and how often the member of a group was told to step down.
+    pub(crate) chunked: u64,
+    pub(crate) stepped_down: u64,
     /// Deliveries in strict order that have followed another message of their message group.
     pub(crate) successors: u64,
     /// The number of process crashes.
@@ -83,6 +86,8 @@ impl Summary {
         self.transfers += other.transfers;
         self.drains += other.drains;
         self.receipts += other.receipts;
+        self.chunked += other.chunked;
+        self.stepped_down += other.stepped_down;
         self.early += other.early;
         self.handovers += other.handovers;
         self.reads += other.reads;

@@ -322,6 +322,7 @@ impl World {
         self.summary.delivered = self.checker.delivered;
         (self.summary.transfers, self.summary.drains) = (self.checker.transfers, self.checker.drains);
         self.summary.receipts = self.checker.receipts;
+        (self.summary.chunked, self.summary.stepped_down) = (self.checker.chunked, self.checker.stepped_down);
         self.summary.reads = self.checker.answered_reads;
         (self.summary.letters, self.summary.successors) = (self.checker.letters, self.checker.successors);
         Ok(self.summary)

@@ -230,6 +230,11 @@ impl Cluster {
         self.mqtt_address(node).replace("127.0.0.1", "127.0.0.2")
     }
 
+    /// The same for the stream protocol.
+    pub fn stream_address(&self, node: usize) -> String {
+        self.mqtt_address(node).replace("127.0.0.1", "127.0.0.3")
+    }
+
     /// Enables STOMP from the node's next start on, with these further keys.
     pub fn listen_for_stomp(&self, node: usize, keys: &str) {
         self.configure(node, "stomp", &format!("listen = [{:?}]\n{keys}", self.stomp_address(node)));

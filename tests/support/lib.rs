@@ -10,5 +10,6 @@ pub mod mqtt;
 pub mod program;
 pub mod script;
 pub mod stomp;
+pub mod stream;
 pub mod tokens;
 pub mod warnings;

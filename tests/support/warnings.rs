@@ -14,6 +14,8 @@ const LEGITIMATE: &[&str] = &[
     "connection lost",
     "an MQTT connection has failed",
     "a STOMP connection has failed",
+    "a stream connection has failed",
+    "an offset is not stored",
     "an accepted connection was lost",
     "handshake timed out",
     "a handshake was refused",

@@ -63,7 +63,7 @@ fn a_publish_payload_has_a_fixed_encoding() {
 fn an_unknown_protocol_is_an_error() {
     let decode = |format, flags| Stored::decode(&[format, flags, 0, 0, 0, 0, 0, 0]).err();
     assert_eq!(decode(0, 0), None);
-    assert_eq!(decode(3, 0), Some(Error::Invalid("format")));
+    assert_eq!(decode(4, 0), Some(Error::Invalid("format")));
 }
 
 #[test]

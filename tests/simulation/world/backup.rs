@@ -15,7 +15,7 @@ use warren_machines::backup::{
 };
 use warren_machines::metadata;
 use warren_model::message;
-use warren_proto::backup::{Message, Record, record::Kind};
+use warren_proto::backup::{Message, Part, Record, record::Kind};
 
 use super::{Event, World};
 use crate::checker::{MessageId, name};
@@ -270,19 +270,24 @@ impl World {
         let (mut queued, mut streamed) = (BTreeSet::new(), BTreeSet::new());
         for (group, count) in &file.counts {
             let (queue, messages) = (&file.names[group], file.messages.get(group).map_or(&[][..], Vec::as_slice));
-            if messages.len() as u64 != *count {
-                return Err(format!("has {} messages of {queue}, and its header says {count}", messages.len()));
+            let found = Part { messages: messages.to_vec(), ..Part::default() }.count();
+            if found != *count {
+                return Err(format!("has {found} messages of {queue}, and its header says {count}"));
             }
             if queue.contains("mqtt") {
                 continue;
             }
             let mut last = BTreeMap::new();
-            for (message, offset) in messages.iter().zip(0..) {
-                let id =
-                    message::Message::read(&message.payload).ok().and_then(|read| name(&read.body(&message.payload)));
-                let (id, state) = id.zip(message.state.as_ref()).ok_or("has a message that nobody published")?;
-                if queue == STREAM && state.offset != offset {
-                    return Err(format!("has offset {} of the stream at {offset}", state.offset));
+            let records = messages.iter().filter_map(|message| Some((message.state.as_ref()?, &message.payload)));
+            let singles = records.filter(|(state, _)| state.count() > 0).flat_map(|(state, payload)| {
+                message::bundle::messages(payload.clone(), 0)
+                    .map(move |(nth, payload)| (state, u64::from(nth), payload))
+            });
+            for ((state, nth, payload), offset) in singles.zip(0..) {
+                let id = message::Message::read(&payload).ok().and_then(|read| name(&read.body(&payload)));
+                let id = id.ok_or("has a message that nobody published")?;
+                if queue == STREAM && state.offset + nth != offset {
+                    return Err(format!("has offset {} of the stream at {offset}", state.offset + nth));
                 }
                 if queue == STREAM { &mut streamed } else { &mut queued }.insert(id);
                 if (queue == STREAM || queue.starts_with("queue-") && state.reason == 0)

@@ -42,6 +42,15 @@ impl World {
                 self.seat(purpose, true);
             }
         }
+        if self.options.stream_protocol {
+            for purpose in [[Purpose::Produce; 2], [Purpose::Read; 2], [Purpose::Member; 2]]
+                .concat()
+                .into_iter()
+                .chain([Purpose::Member])
+            {
+                self.seat_speaking(purpose, Speaks::Stream);
+            }
+        }
         if self.options.stomp {
             for purpose in (0..queues).map(Purpose::Consume).chain([Purpose::Publish; 2]) {
                 self.seat_speaking(purpose, Speaks::Stomp);

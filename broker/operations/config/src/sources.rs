@@ -126,7 +126,8 @@ fn section_of(variable: &str, text: &str) -> Option<&'static str> {
         .find(|section| rest.strip_prefix(section.to_uppercase().as_str()).is_some_and(|tail| tail.starts_with('_')))?;
     let of_service = rest.ends_with("_SERVICE_HOST")
         || rest.contains("_SERVICE_PORT")
-        || (rest.ends_with("_PORT") && (rest != "LDAP_PORT" || text.contains("://")))
+        || (rest.ends_with("_PORT")
+            && (text.contains("://") || !OPTIONS.iter().any(|option| option.variable() == variable)))
         || rest.contains("_TCP");
     (!SCRIPT_VARIABLES.contains(&variable) && !of_service).then_some(section)
 }

@@ -133,11 +133,9 @@ impl Call {
             }
             ("PUT", ["auth", "tokens"]) => {
                 // As in RabbitMQ, the request succeeds, and a bad token then closes the connection.
-                session.renew(if let Value::Binary(token) = body {
-                    token
-                } else {
-                    body.as_str().unwrap_or_default().as_bytes()
-                });
+                let token =
+                    if let Value::Binary(token) = body { token } else { body.as_str().unwrap_or_default().as_bytes() };
+                session.renew(token, false);
                 return Ok(false);
             }
             (_, ["queues" | "exchanges" | "bindings", _] | ["queues", _, "messages"] | ["bindings"]) => {

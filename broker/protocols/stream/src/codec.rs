@@ -101,6 +101,8 @@ pub enum Flaw {
     TooMany,
     #[error("has the unknown offset type {0}")]
     Start(u16),
+    #[error("has a chunk that does not match its checksum")]
+    Checksum,
 }
 
 /// Pairs of keys and values.

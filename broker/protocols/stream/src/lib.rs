@@ -18,6 +18,7 @@ use warren_session::session::{Limits, Name, Offer};
 pub use self::connection::Connection;
 
 mod arguments;
+pub mod client;
 pub mod codec;
 mod commands;
 mod connection;

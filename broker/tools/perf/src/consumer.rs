@@ -1,4 +1,4 @@
-//! One connection that consumes over AMQP or STOMP.
+//! One connection that consumes over AMQP, STOMP or the stream protocol.
 
 use tokio::sync::oneshot;
 use warren_client::{Connection, Event, Socket, methods::qos};
@@ -8,7 +8,7 @@ use crate::connection::{self, GOODBYE, Stop};
 use crate::meter::{Meter, MetricGroup, now_ns};
 use crate::options::{Options, Protocol};
 use crate::template::{Template, stamp_of};
-use crate::{Error, amqp10, stomp, topology::consume, unexpected, uri::Uri};
+use crate::{Error, amqp10, stomp, stream, topology::consume, unexpected, uri::Uri};
 
 pub(super) struct Consumer {
     connection: Connection,
@@ -41,6 +41,7 @@ enum Role {
 pub(super) enum Receiver {
     Amqp10(amqp10::receiver::Receiver),
     Stomp(Box<stomp::Client>),
+    Stream(Box<stream::Client>),
 }
 
 impl Receiver {
@@ -50,6 +51,10 @@ impl Receiver {
         options: &Options,
         queues: &[u32],
     ) -> Result<(Connection, Option<Self>), Error> {
+        if options.protocol == Protocol::Stream {
+            let (connection, client) = stream::Client::receiver(uri, options, queues[0]).await?;
+            return Ok((connection, Some(Self::Stream(Box::new(client)))));
+        }
         if options.protocol == Protocol::Stomp {
             let (connection, client) = stomp::Client::receiver(uri, options, queues).await?;
             return Ok((connection, Some(Self::Stomp(Box::new(client)))));
@@ -67,6 +72,7 @@ impl Receiver {
         match self {
             Self::Amqp10(receiver) => receiver.next_delivery(socket, on_body),
             Self::Stomp(client) => Ok(client.next_delivery(socket, on_body)?.map(|is_redelivered| (0, is_redelivered))),
+            Self::Stream(client) => Ok(client.next_delivery(socket, on_body)?.then_some((0, false))),
         }
     }
 
@@ -75,6 +81,7 @@ impl Receiver {
         match self {
             Self::Amqp10(_) => amqp10::receiver::accept(socket, tag as u32, count),
             Self::Stomp(client) => client.acknowledge(socket),
+            Self::Stream(_) => {}
         }
     }
 
@@ -89,6 +96,7 @@ impl Receiver {
         match self {
             Self::Amqp10(_) => amqp10::close(connection).await,
             Self::Stomp(client) => client.close(connection).await,
+            Self::Stream(client) => client.close(connection).await,
         }
     }
 }

@@ -1,5 +1,5 @@
 //! A load generator for any AMQP 0-9-1 broker: `warren-perf`. Its publishers and consumers can also speak AMQP 1.0,
-//! MQTT and STOMP.
+//! MQTT, STOMP and the stream protocol.
 //!
 //! It must cost much less per message than the broker it measures, so a publish is encoded once and only its
 //! timestamp and sequence number are updated, and [`warren_client`] parses frames in place.
@@ -35,6 +35,7 @@ pub mod report;
 pub mod run;
 pub use warren_codec::uri;
 mod stomp;
+mod stream;
 mod template;
 mod topology;
 mod window;
@@ -64,6 +65,8 @@ pub enum Error {
     Packet(#[from] warren_mqtt::codec::Fault),
     #[error("the server sent something that is not STOMP: {0}")]
     Frame(#[from] warren_stomp::codec::Error),
+    #[error("the server sent a frame that {0}")]
+    StreamFrame(#[from] warren_stream::codec::Flaw),
     #[error("the server answered {packet} with the code {code:02X}")]
     Answered { packet: &'static str, code: u8 },
     #[error("the server refused the login")]

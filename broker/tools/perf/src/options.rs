@@ -26,7 +26,10 @@ pub struct Options {
     /// The STOMP port of a broker, once for each --uri; publishers and consumers then speak STOMP, with receipts as confirms
     #[arg(long, value_name = "PORT", conflicts_with_all = ["protocol", "get", "calls", "keys"])]
     pub stomp_port: Vec<u16>,
-    /// The brokers as `--uri` names them. In `uri`, STOMP's ports replace theirs.
+    /// The same for the stream protocol, with --queue-type stream. Each publisher and each consumer has one stream
+    #[arg(long, value_name = "PORT", conflicts_with_all = ["protocol", "stomp_port", "get", "calls", "keys", "dead_letters"])]
+    pub stream_port: Vec<u16>,
+    /// The brokers as `--uri` names them. In `uri`, those ports replace theirs.
     #[arg(skip)]
     pub control_uri: Vec<Uri>,
 
@@ -180,13 +183,15 @@ pub enum Protocol {
     Mqtt5,
     #[value(skip)]
     Stomp,
+    #[value(skip)]
+    Stream,
 }
 
 impl Protocol {
     /// The version of MQTT; `None` for other protocols.
     pub fn mqtt(self) -> Option<Version> {
         match self {
-            Self::Amqp091 | Self::Amqp10 | Self::Stomp => None,
+            Self::Amqp091 | Self::Amqp10 | Self::Stomp | Self::Stream => None,
             Self::Mqtt311 => Some(Version::V311),
             Self::Mqtt5 => Some(Version::V5),
         }
@@ -260,8 +265,27 @@ impl Options {
                 return usage("--stomp-port is given once for each --uri, and not for streams");
             }
             self.protocol = Protocol::Stomp;
-            self.uri.iter_mut().zip(&self.stomp_port).for_each(|(uri, port)| uri.port = *port);
         }
+        if !self.stream_port.is_empty() {
+            if self.stream_port.len() != self.uri.len() || self.queue_type != Some(QueueType::Stream) {
+                return usage("--stream-port is given once for each --uri, and needs --queue-type stream");
+            }
+            let are_few = |connections| (1..self.queues).contains(&connections);
+            if are_few(self.publishers)
+                || are_few(self.consumers)
+                || self.exchange_type().is_some()
+                || self.size > 900 << 10
+            {
+                return usage(
+                    "the stream protocol needs a connection for each stream, no exchange, and a --size of at most 900 KiB",
+                );
+            }
+            self.protocol = Protocol::Stream;
+        }
+        self.uri
+            .iter_mut()
+            .zip(self.stomp_port.iter().chain(&self.stream_port))
+            .for_each(|(uri, port)| uri.port = *port);
         if self.protocol == Protocol::Amqp091 && self.uri[0].shown.starts_with(MQTT_SCHEME) {
             self.protocol = Protocol::Mqtt5;
         }

@@ -11,7 +11,9 @@ use crate::meter::{Meter, MetricGroup, now_ns};
 use crate::mqtt::sender::Arrivals;
 use crate::options::{Options, Protocol};
 use crate::template::{PUBLISHER_BIT, Template};
-use crate::{Error, amqp10, mqtt, pace::Pace, stomp, topology::routing_keys, unexpected, uri::Uri, window::Window};
+use crate::{
+    Error, amqp10, mqtt, pace::Pace, stomp, stream, topology::routing_keys, unexpected, uri::Uri, window::Window,
+};
 
 /// The size of a write batch. Smaller batches cost more system calls; larger ones add queueing delay to the latencies.
 const BATCH_LEN: usize = 64 * 1024;
@@ -39,15 +41,20 @@ pub(super) enum Sender {
     Amqp10(amqp10::sender::Sender),
     Mqtt(Box<mqtt::sender::Sender>),
     Stomp(Box<stomp::Client>),
+    Stream(Box<stream::Client>),
 }
 
 impl Sender {
-    /// Connects with AMQP 1.0 or STOMP, and encodes a message for each routing key.
+    /// Connects with AMQP 1.0, STOMP or the stream protocol, and encodes a message for each routing key.
     pub(super) async fn open(
         uri: &Uri,
         options: &Options,
         keys: &[ShortStr],
     ) -> Result<(Connection, Vec<Template>, Self), Error> {
+        if options.protocol == Protocol::Stream {
+            let (connection, template, client) = stream::Client::sender(uri, options, &keys[0]).await?;
+            return Ok((connection, vec![template], Self::Stream(Box::new(client))));
+        }
         if options.protocol == Protocol::Stomp {
             let (connection, templates, client) = stomp::Client::sender(uri, options, keys).await?;
             return Ok((connection, templates, Self::Stomp(Box::new(client))));
@@ -60,7 +67,7 @@ impl Sender {
     pub(super) fn room(&self, connection: &Connection) -> u64 {
         match self {
             Self::Amqp091 if !connection.is_flowing => 0,
-            Self::Amqp091 | Self::Stomp(_) => u64::MAX,
+            Self::Amqp091 | Self::Stomp(_) | Self::Stream(_) => u64::MAX,
             Self::Amqp10(sender) => sender.room(),
             Self::Mqtt(sender) => sender.room(),
         }
@@ -73,6 +80,7 @@ impl Sender {
             Self::Amqp10(sender) => sender.number(frames),
             Self::Mqtt(sender) => sender.number(frames),
             Self::Stomp(client) => client.number(frames),
+            Self::Stream(client) => client.number(frames),
         }
     }
 
@@ -88,6 +96,7 @@ impl Sender {
             Self::Amqp10(sender) => return sender.read(socket, confirm_one),
             Self::Mqtt(sender) => return sender.read(socket, confirm_one),
             Self::Stomp(client) => return client.read(socket, confirm_one),
+            Self::Stream(client) => return client.read(socket, confirm_one),
         }
         while let Some(event) = connection.next_event()? {
             match event {
@@ -106,6 +115,7 @@ impl Sender {
             Self::Amqp10(_) => amqp10::close(connection).await,
             Self::Mqtt(_) => mqtt::close(connection).await,
             Self::Stomp(client) => client.close(connection).await,
+            Self::Stream(client) => client.close(connection).await,
         }
     }
 }
@@ -180,6 +190,8 @@ impl Publisher {
     /// Appends a batch of at most `due` messages, and returns their number.
     fn write(&mut self, due: u64, now: u64) -> u64 {
         let (out, mut batch) = (&mut self.connection.socket.output, 0);
+        let frame_at = matches!(self.sender, Sender::Stream(_)).then(|| out.len());
+        frame_at.into_iter().for_each(|at| out.resize(at + stream::HEAD_LEN, 0));
         while batch < due && out.len() < BATCH_LEN {
             let frames =
                 self.templates[self.sent as usize % self.templates.len()].put(out, now, self.first + self.sent);
@@ -187,6 +199,7 @@ impl Publisher {
             self.sent += 1;
             batch += 1;
         }
+        frame_at.into_iter().for_each(|at| stream::Client::enclose(&mut out[at..], batch));
         if let Some(window) = &mut self.window {
             window.sent(batch as usize, now);
         }

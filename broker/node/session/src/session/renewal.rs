@@ -53,10 +53,10 @@ impl Session {
     }
 
     /// Replaces the client's token, and checks the virtual host and the consumers again. [`Event::Renewed`] follows.
-    /// A password is only checked at the login, so its user may pass any secret, as in RabbitMQ.
-    pub fn renew(&mut self, secret: &[u8]) {
+    /// A user who has a password may pass any secret, unless the protocol `checks_password`.
+    pub fn renew(&mut self, secret: &[u8], checks_password: bool) {
         let pair = backends(&self.principal);
-        if [pair.authn, pair.authz].contains(&BackendKind::OAuth2) {
+        if checks_password || [pair.authn, pair.authz].contains(&BackendKind::OAuth2) {
             let (user, password) = (self.principal.name.to_string(), Some(Password(secret.to_vec())));
             let credentials = Credentials {
                 peer: self.endpoints.peer.ip(),

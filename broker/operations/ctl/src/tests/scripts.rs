@@ -9,7 +9,7 @@ use crate::{Cause, Exit, Failure, Next};
 /// Command lines that need no call to a node.
 #[test]
 fn commands_without_a_call() {
-    let cases: [(&[&str], &str); 9] = [
+    let cases: [(&[&str], &str); 8] = [
         (&["version"], "4.3.6\n"),
         (&["--version"], concat!("warrenctl ", env!("CARGO_PKG_VERSION"), "\n")),
         (&["-q", "version"], "4.3.6\n"),
@@ -17,8 +17,7 @@ fn commands_without_a_call() {
         (&["-q", "--dry-run", "delete_user", "u"], ""),
         (&["list_deprecated_features", "--used"], ""),
         (&["autocomplete", "list_queues"], "list_queues\n"),
-        (&["list_stream_connections"], ""),
-        (&["list_stream_connections", "--formatter", "json"], "[\n]\n"),
+        (&["list_deprecated_features", "--used", "--formatter", "json"], "[\n]\n"),
     ];
     for (line, expected) in cases {
         let exit = parse(line, &[]).expect_err("no call is made");

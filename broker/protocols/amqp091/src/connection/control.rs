@@ -76,7 +76,7 @@ impl Connection {
                 if let Some(poison) = &session.limits().panics_on {
                     assert!(new_secret != poison.as_bytes(), "a test has asked for this panic");
                 }
-                session.renew(&new_secret);
+                session.renew(&new_secret, false);
             }
             (phase, _) => {
                 let text = format!("unexpected method in connection state {}", phase.name());

@@ -116,8 +116,8 @@ fn transfers_keep_their_order_while_they_wait_and_a_close_waits_too() {
 #[test]
 fn a_renewal_asks_for_the_links_again() {
     let mut peer = Peer::new(Some("/exchanges/amq.topic/news"));
-    peer.core.act(|session| session.renew(b""));
+    peer.core.act(|session| session.renew(b"", false));
     assert_eq!(peer.run(), [""; 0]);
-    peer.core.act(|session| session.renew(b""));
+    peer.core.act(|session| session.renew(b"", false));
     assert_eq!(peer.run_refusing("news"), [UNAUTHORIZED_ACCESS]);
 }

@@ -87,7 +87,12 @@ impl Connection {
         }
         let identity = match Identity::from_sasl(mechanism, &Bytes::copy_from_slice(response)) {
             Ok(identity) => identity,
-            Err(reason) => return self.refuse_login(asked, Code::SaslError, &reason),
+            // This tells nothing of a secret, so it need not wait.
+            Err(reason) => {
+                tracing::warn!(peer = %self.session.endpoints().peer, ?reason, "a handshake was refused");
+                self.respond_with(asked, Code::SaslError);
+                return self.session.end(End::Refuse);
+            }
         };
         let (user, secret) = match &identity {
             Identity::Password(_, credentials) => (Some(credentials.user.clone()), credentials.password.clone()),
@@ -97,7 +102,7 @@ impl Connection {
             return self.refuse_login(asked, Code::UserChanged, "a new token is for another user");
         }
         (self.awaits, self.login) = (Some(Awaits::Login(asked)), (mechanism.to_owned(), user));
-        if is_renewal { self.session.renew(&secret) } else { self.session.log_in(Ok(identity)) }
+        if is_renewal { self.session.renew(&secret, self.login.1.is_some()) } else { self.session.log_in(Ok(identity)) }
     }
 
     /// Responds after a delay, and closes the connection.

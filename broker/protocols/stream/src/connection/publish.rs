@@ -16,8 +16,8 @@ use super::listed::ListedPublisher;
 use super::{Awaits, Connection, NAME_LEN_MAX, Stop, code_of};
 use crate::codec::{Asked, Code, Entries, key};
 
-/// A bundle is sent when it has the size of a batch, or this many publishing ids.
-const IDS_MAX: usize = 8_192;
+/// A bundle is sent when it has the size of a batch, or this many publishing ids. A subscription from `last` begins with a bundle.
+const IDS_MAX: usize = 512;
 /// The estimated memory of a publisher, and of a bundle that is not confirmed, without their names and ids.
 const PUBLISHER_BYTES: usize = 512;
 const UNCONFIRMED_BYTES: usize = 128;

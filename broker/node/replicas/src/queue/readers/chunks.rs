@@ -14,6 +14,9 @@ use super::{Cursor, DecodedEntry, Filter, MESSAGE_COST, Reader, Readers};
 
 /// Clients take a chunk's time for that of all its messages, so none of them is newer by more than this.
 const TIME_SPREAD_MS: u64 = 100;
+/// The most entries of a reader's first chunk. Each further chunk may have twice as many, as RabbitMQ's do under load. So a
+/// client that gives little credit gets few messages at first.
+const FIRST_ENTRIES_MAX: u64 = 64;
 /// Copying this many bytes into a chunk counts as reading one.
 const COPIES_PER_READ: usize = 8;
 
@@ -30,10 +33,11 @@ pub(super) struct Chunk {
 impl Chunk {
     /// Whether an entry with this offset and time can be added.
     #[inline]
-    fn takes(&self, entry: &Entry<'_>, offset: u64, time_ms: u64, bytes_max: usize) -> bool {
+    fn takes(&self, entry: &Entry<'_>, offset: u64, time_ms: u64, reader: &Reader) -> bool {
         offset == self.head.end()
-            && self.head.entries < u16::MAX
-            && self.payload.len() - ChunkHead::LEN + entry.encoded.len() <= bytes_max
+            && u64::from(self.head.entries)
+                < (FIRST_ENTRIES_MAX << reader.next.saturating_sub(1).min(10)).min(u16::MAX.into())
+            && self.payload.len() - ChunkHead::LEN + entry.encoded.len() <= reader.chunk_bytes
             && time_ms.abs_diff(self.head.time_ms) <= TIME_SPREAD_MS
     }
 }
@@ -77,7 +81,7 @@ impl Readers {
                 if next <= reader.position || next > end {
                     continue;
                 }
-                if !chunk.payload.is_empty() && !chunk.takes(&entry, offset, time_ms, reader.chunk_bytes) {
+                if !chunk.payload.is_empty() && !chunk.takes(&entry, offset, time_ms, reader) {
                     self.send_chunk(reader, chunk, deliver);
                     if !reader.has_credit() {
                         return;

@@ -24,6 +24,7 @@ fn a_key_is_translated_if_and_only_if_the_table_says_so() {
         ("WARREN_AUTH_BACKENDS", "oauth2,http,ldap"),
         ("WARREN_MQTT_LISTEN", "[::]:1883"),
         ("WARREN_STOMP_LISTEN", "[::]:61613"),
+        ("WARREN_STREAM_LISTEN", "[::]:5552"),
     ])
     .printed("--print-config");
     assert!(printed.contains("\n[amqp]\n"), "{printed}");

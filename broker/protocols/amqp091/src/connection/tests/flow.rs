@@ -565,7 +565,7 @@ fn the_end_of_a_consumer_is_not_taken_for_the_answer_to_the_next_request() {
     broker.call(at, 1, &declare("b"));
     broker.call(at, 1, &consume("a", "a", false));
     broker.permit(".*", ".*", "b");
-    broker.clients[at].core.act(|session| session.renew(b""));
+    broker.clients[at].core.act(|session| session.renew(b"", false));
     let answers = broker.call(at, 1, &consume("b", "b", false));
     assert!(matches!(answers[..], [Method::BasicCancel { .. }, _, Method::BasicConsumeOk { .. }]), "{answers:?}");
 }

@@ -1,0 +1,183 @@
+//! A client's half of the codec, for the load generator and the tests.
+
+use bytes::{Buf as _, Bytes, BytesMut};
+use warren_model::message::bundle::Entry;
+use warren_proto::queue::stream_from::At;
+
+use crate::codec::{Code, Flaw, Reader, Writer, key};
+
+/// The correlation id of all requests: a client tells the responses apart by their keys.
+const CORRELATION: u32 = 1;
+/// The descriptor of AMQP 1.0's data section, and the constructor of a binary with a length of 32 bits.
+const DATA: [u8; 4] = [0, 0x53, 0x75, 0xb0];
+
+/// A frame from the broker.
+#[derive(Debug, PartialEq)]
+pub enum Incoming {
+    /// The request's key, the code, and the fields after that. Metadata has no code, and gets that for success.
+    Response(u16, u16, Bytes),
+    Tune,
+    Heartbeat,
+    Close(u16, String),
+    /// A publisher, and publishing ids with their codes.
+    Outcomes(u8, Vec<(u64, u16)>),
+    Chunk(Chunk),
+    /// The subscription and the code.
+    CreditRefused(u8, u16),
+    MetadataUpdate(String),
+    ConsumerUpdate {
+        correlation: u32,
+        subscription: u8,
+        is_active: bool,
+    },
+}
+
+/// What Deliver has.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct Chunk {
+    pub subscription: u8,
+    pub first: u64,
+    pub messages: u32,
+    pub time_ms: u64,
+    pub entries: Bytes,
+}
+
+impl Incoming {
+    /// Takes the next frame from `input`, if that is complete.
+    pub fn take(input: &mut BytesMut) -> Result<Option<Self>, Flaw> {
+        let Some(len) = Reader(input).u32().ok().map(|len| len as usize).filter(|len| 4 + len <= input.len()) else {
+            return Ok(None);
+        };
+        let frame = input.split_to(4 + len).freeze();
+        let fields = &mut Reader(&frame[4..]);
+        let (key, version) = (fields.u16()?, fields.u16()?);
+        Ok(Some(match key {
+            key::TUNE => Self::Tune,
+            key::HEARTBEAT => Self::Heartbeat,
+            key::CLOSE => Self::Close(fields.u32().and_then(|_| fields.u16())?, fields.str()?.to_owned()),
+            key::PUBLISH_CONFIRM | key::PUBLISH_ERROR => {
+                let (publisher, count) = (fields.u8()?, fields.u32()?);
+                let outcome =
+                    |_| Ok((fields.u64()?, if key == key::PUBLISH_ERROR { fields.u16()? } else { Code::Ok as u16 }));
+                Self::Outcomes(publisher, (0..count).map(outcome).collect::<Result<_, _>>()?)
+            }
+            key::DELIVER => Self::Chunk(Chunk::read(version, fields, &frame)?),
+            key::METADATA_UPDATE => Self::MetadataUpdate(fields.u16().and_then(|_| fields.str())?.to_owned()),
+            key::CONSUMER_UPDATE => Self::ConsumerUpdate {
+                correlation: fields.u32()?,
+                subscription: fields.u8()?,
+                is_active: fields.u8()? > 0,
+            },
+            _ if key == key::CREDIT | key::RESPONSE => {
+                fields.u16().and_then(|code| Ok(Self::CreditRefused(fields.u8()?, code)))?
+            }
+            _ => {
+                let (key, _correlation) = (key & !key::RESPONSE, fields.u32()?);
+                let code = if key == key::METADATA { Code::Ok as u16 } else { fields.u16()? };
+                Self::Response(key, code, frame.slice_ref(fields.0))
+            }
+        }))
+    }
+}
+
+impl Chunk {
+    fn read(version: u16, fields: &mut Reader<'_>, frame: &Bytes) -> Result<Self, Flaw> {
+        let subscription = fields.u8()?;
+        if version > 1 {
+            fields.u64()?;
+        }
+        let (_type_and_entries, messages, time_ms, _epoch) =
+            (fields.u32()?, fields.u32()?, fields.u64()?, fields.u64()?);
+        let (first, crc, len, _trailer) = (fields.u64()?, fields.u32()?, fields.u32()?, fields.u64()?);
+        let entries = fields.0.get(..len as usize).filter(|entries| crc32fast::hash(entries) == crc);
+        Ok(Self { subscription, first, messages, time_ms, entries: frame.slice_ref(entries.ok_or(Flaw::Checksum)?) })
+    }
+
+    /// Passes the next message to `take`, with its offset. Returns false if none is left. A sub-entry must not be compressed.
+    #[inline]
+    pub fn next(&mut self, take: impl FnOnce(u64, &[u8])) -> bool {
+        if self.entries.first().is_some_and(|first| *first >= 0x80) {
+            self.entries.advance(11.min(self.entries.len()));
+        }
+        let Some(entry) = Entry::take(&mut &self.entries[..]) else { return false };
+        take(self.first, &entry.encoded[4..]);
+        let len = entry.encoded.len();
+        self.entries.advance(len);
+        self.first += 1;
+        true
+    }
+}
+
+/// Begins a request. The caller adds its fields.
+pub fn request(out: &mut BytesMut, key: u16) -> Writer<'_> {
+    let mut request = Writer::new(out, key, 1);
+    request.u32(CORRELATION);
+    request
+}
+
+/// Appends the frames up to the login. [`Incoming::Tune`] follows.
+pub fn log_in(out: &mut BytesMut, user: &str, password: &str) {
+    request(out, key::PEER_PROPERTIES).map([("product", "Warren")]);
+    request(out, key::SASL_HANDSHAKE);
+    let response = format!("\0{user}\0{password}");
+    request(out, key::SASL_AUTHENTICATE).str("PLAIN").u32(response.len() as u32).raw(response.as_bytes());
+}
+
+/// Appends the answer to Tune, without heartbeats, and Open.
+pub fn open(out: &mut BytesMut, frame_max: u32, vhost: &str) {
+    Writer::new(out, key::TUNE, 1).u32(frame_max).u32(0);
+    request(out, key::OPEN).str(vhost);
+}
+
+pub fn subscribe(out: &mut BytesMut, id: u8, stream: &str, (start, credit): (At, u16), properties: &[(&str, &str)]) {
+    put_start(request(out, key::SUBSCRIBE).u8(id).str(stream), start).u16(credit).map(properties.iter().copied());
+}
+
+pub fn credit(out: &mut BytesMut, subscription: u8, credit: u16) {
+    Writer::new(out, key::CREDIT, 1).u8(subscription).u16(credit);
+}
+
+pub fn store_offset(out: &mut BytesMut, name: &str, stream: &str, offset: u64) {
+    Writer::new(out, key::STORE_OFFSET, 1).str(name).str(stream).u64(offset);
+}
+
+/// Responds to ConsumerUpdate.
+pub fn updated(out: &mut BytesMut, correlation: u32, start: At) {
+    put_start(Writer::new(out, key::CONSUMER_UPDATE | key::RESPONSE, 1).u32(correlation).u16(Code::Ok as u16), start);
+}
+
+pub fn put_start<'a, 'b>(frame: &'a mut Writer<'b>, start: At) -> &'a mut Writer<'b> {
+    match start {
+        At::First(_) => frame.u16(1),
+        At::Last(_) => frame.u16(2),
+        At::Next(_) | At::AgeMs(_) => frame.u16(3),
+        At::Offset(offset) => frame.u16(4).u64(offset),
+        At::TimeMs(time_ms) => frame.u16(5).u64(time_ms),
+    }
+}
+
+/// Appends Publish with these publishing ids and entries.
+pub fn publish<E: AsRef<[u8]>>(out: &mut BytesMut, publisher: u8, entries: impl IntoIterator<Item = (u64, E)>) {
+    Writer::new(out, key::PUBLISH, 1)
+        .u8(publisher)
+        .list(entries, |frame, (id, entry)| frame.u64(id).raw(entry.as_ref()));
+}
+
+/// The entry for an AMQP 1.0 message that has nothing but this body, which is its last bytes.
+pub fn entry(body: &[u8]) -> Vec<u8> {
+    let len = body.len() as u32;
+    [&(len + 8).to_be_bytes()[..], &DATA, &len.to_be_bytes(), body].concat()
+}
+
+/// The body of a message from [`entry`]; `None` for any other.
+#[inline]
+pub fn body(message: &[u8]) -> Option<&[u8]> {
+    message.strip_prefix(&DATA)?.get(4..)
+}
+
+/// A sub-entry with these entries, without compression.
+pub fn sub_entry(entries: &[Vec<u8>]) -> Vec<u8> {
+    let (data, count) = (entries.concat(), entries.len() as u16);
+    let len = (data.len() as u32).to_be_bytes();
+    [&[0x80][..], &count.to_be_bytes(), &len, &len, &data].concat()
+}

@@ -1,0 +1,38 @@
+//! Feeds an arbitrary frame to the stream protocol's codec, and what it publishes to the readers of other protocols. Nothing may
+//! panic, a bundle must have the entries that were put into it, and each message must come out of it as one that can be delivered.
+
+#![no_main]
+
+use bytes::BytesMut;
+use libfuzzer_sys::fuzz_target;
+use warren_model::message::bundle::{self, Builder};
+use warren_model::message::content::Content;
+use warren_proto::record::{Publish, Stored};
+
+use self::protocol::codec::Frame;
+
+// The rest of its crate would bring a whole node into the fuzzer's build.
+#[path = "../../../protocols/stream/src"]
+#[allow(dead_code)]
+mod protocol {
+    pub mod codec;
+}
+
+/// Keeps the runs quick.
+const PLAIN_BYTES_MAX: usize = 1 << 16;
+
+fuzz_target!(|data: &[u8]| {
+    let Ok(Frame::Publish { entries, .. }) = Frame::decode(data) else { return };
+    let entries = Vec::from_iter(entries.map(|(_, entry)| entry).filter(|entry| entry.check(PLAIN_BYTES_MAX).is_ok()));
+    let (mut builder, mut payload) = (Builder::default(), BytesMut::new());
+    entries.iter().for_each(|entry| builder.push(entry));
+    let (messages, (head, body)) = (builder.messages, builder.finish());
+    Publish { format: head.format, properties: &head.properties, body: &[body], ..Publish::default() }.encode(&mut payload);
+    assert!(bundle::entries(&Stored::decode(&payload).expect("it was just encoded")).eq(entries));
+    for (nth, message) in bundle::messages(payload.freeze(), 0) {
+        let content = Content::read(&message, None).expect("it is a publish payload");
+        assert!(nth < messages && content.decoded_properties().is_some());
+        content.body();
+        content.sections(&mut BytesMut::new());
+    }
+});

@@ -1,0 +1,134 @@
+//! Publishers and consumers that speak the stream protocol. A Publish frame has all messages of one write.
+
+use bytes::BytesMut;
+use tokio::time::timeout;
+use warren_client::{Connection, Socket};
+use warren_proto::queue::stream_from::At;
+use warren_stream::client::{self, Chunk, Incoming};
+use warren_stream::codec::{Code, Writer, key};
+
+use crate::template::{Template, filler};
+use crate::{Error, Options, connection::connect, unexpected, uri::Uri};
+
+/// The frame size and the credit that most clients have.
+const FRAME_MAX: u32 = 1 << 20;
+const CREDIT: u16 = 10;
+/// The length of Publish without its entries.
+pub(super) const HEAD_LEN: usize = 13;
+
+#[derive(Default)]
+pub(super) struct Client {
+    input: BytesMut,
+    /// The number of messages so far, and whether their confirms are wanted.
+    sent: u64,
+    has_window: bool,
+    /// What is left of the latest chunk.
+    chunk: Chunk,
+}
+
+impl Client {
+    async fn open(uri: &Uri, options: &Options) -> Result<(Connection, Self), Error> {
+        let (mut connection, mut client) = (connect(uri, options.stall()).await?, Self::default());
+        client::log_in(&mut connection.socket.output, &uri.user, &uri.password);
+        client.wait(&mut connection, key::TUNE).await?;
+        client::open(&mut connection.socket.output, FRAME_MAX, &uri.vhost);
+        client.wait(&mut connection, key::OPEN).await?;
+        Ok((connection, client))
+    }
+
+    /// Connects, and encodes an entry with its publishing id.
+    pub(super) async fn sender(
+        uri: &Uri,
+        options: &Options,
+        stream: &str,
+    ) -> Result<(Connection, Template, Self), Error> {
+        let (mut connection, mut client) = Self::open(uri, options).await?;
+        client::request(&mut connection.socket.output, key::DECLARE_PUBLISHER).u8(0).str("").str(stream);
+        client.wait(&mut connection, key::DECLARE_PUBLISHER).await?;
+        let entry = [&[0; 8][..], &client::entry(&filler(options.size))].concat();
+        let template = Template::of(&entry, entry.len() - options.size, options.size);
+        Ok((connection, template, Self { has_window: options.confirm > 0, ..client }))
+    }
+
+    /// Connects, and subscribes to the stream with this index: from its start with `--drain`, and else from its end.
+    pub(super) async fn receiver(uri: &Uri, options: &Options, stream: u32) -> Result<(Connection, Self), Error> {
+        let (mut connection, mut client) = Self::open(uri, options).await?;
+        let start = if options.drain { At::First(true) } else { At::Next(true) };
+        client::subscribe(&mut connection.socket.output, 0, &options.queue_name(stream), (start, 0), &[]);
+        client.wait(&mut connection, key::SUBSCRIBE).await?;
+        client::credit(&mut connection.socket.output, 0, CREDIT);
+        Ok((connection, client))
+    }
+
+    /// Gives the copy of a template the next number.
+    pub(super) fn number(&mut self, entry: &mut [u8]) {
+        self.sent += 1;
+        entry[..8].copy_from_slice(&self.sent.to_be_bytes());
+    }
+
+    /// Makes a frame of `count` entries behind [`HEAD_LEN`] bytes.
+    pub(super) fn enclose(frame: &mut [u8], count: u64) {
+        let mut head = BytesMut::new();
+        Writer::new(&mut head, key::PUBLISH, 1).u8(0).u32(count as u32).following = frame.len() - HEAD_LEN;
+        frame[..HEAD_LEN].copy_from_slice(&head);
+    }
+
+    /// Tells `confirm` the number of each message whose outcome has come.
+    pub(super) fn read(
+        &mut self,
+        socket: &mut Socket,
+        mut confirm: impl FnMut(u64, bool) -> Result<(), Error>,
+    ) -> Result<(), Error> {
+        while let Some(frame) = self.next(socket)? {
+            let Incoming::Outcomes(_, outcomes) = frame else { return Err(unexpected("a frame that is no confirm")) };
+            let mut wanted = outcomes.into_iter().filter(|_| self.has_window);
+            wanted.try_for_each(|(id, code)| confirm(id, code == Code::Ok as u16))?;
+        }
+        Ok(())
+    }
+
+    /// Passes the next message's body to `on_body`. Returns false if none has arrived.
+    pub(super) fn next_delivery(&mut self, socket: &mut Socket, mut on_body: impl FnMut(&[u8])) -> Result<bool, Error> {
+        while !self.chunk.next(|_, message| on_body(client::body(message).unwrap_or_default())) {
+            let Some(frame) = self.next(socket)? else { return Ok(false) };
+            let Incoming::Chunk(chunk) = frame else { return Err(unexpected("a frame that is no chunk")) };
+            client::credit(&mut socket.output, 0, 1);
+            self.chunk = chunk;
+        }
+        Ok(true)
+    }
+
+    pub(super) async fn close(&mut self, connection: &mut Connection) -> Result<(), Error> {
+        client::request(&mut connection.socket.output, key::CLOSE).u16(Code::Ok as u16).str("OK");
+        self.wait(connection, key::CLOSE).await
+    }
+
+    /// Writes pending output, and skips frames until Tune or the response with this key.
+    async fn wait(&mut self, connection: &mut Connection, wanted: u16) -> Result<(), Error> {
+        let Connection { socket, call_timeout, .. } = connection;
+        let answer = async {
+            loop {
+                match self.next(socket)? {
+                    Some(Incoming::Tune) if wanted == key::TUNE => return Ok(()),
+                    Some(Incoming::Response(key, ..)) if key == wanted => return Ok(()),
+                    Some(_) => {}
+                    None => socket.turn().await?,
+                }
+            }
+        };
+        timeout(*call_timeout, answer).await.map_err(|_| socket.silent(*call_timeout))?
+    }
+
+    /// The next frame, if all of it has been read. Fails if that is a refusal or an end.
+    fn next(&mut self, socket: &mut Socket) -> Result<Option<Incoming>, Error> {
+        self.input.extend_from_slice(socket.take(socket.unparsed().len()).unwrap_or_default());
+        match Incoming::take(&mut self.input)? {
+            Some(Incoming::Response(_, code, _)) if code != Code::Ok as u16 => {
+                Err(Error::Answered { packet: "a request", code: code as u8 })
+            }
+            Some(Incoming::Close(_, reason)) => Err(Error::Ended { what: "connection", reason }),
+            Some(Incoming::MetadataUpdate(name)) => Err(Error::Ended { what: "use of a stream", reason: name }),
+            frame => Ok(frame),
+        }
+    }
+}

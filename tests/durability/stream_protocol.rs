@@ -1,0 +1,242 @@
+//! The stream protocol: named producers, stored offsets and consumer groups while nodes fail, and what operators do with them.
+
+use warren_tests::amqp::shorthand::{consume, fill, prefetch, quorum};
+use warren_tests::amqp::wire::Table;
+use warren_tests::cluster::{Cluster, NODES, PATIENCE, await_some};
+use warren_tests::stream::{At, Client, Code, Incoming, Reader, Writer, client, key};
+
+use crate::stomp::{await_rows, ctl};
+
+const STREAM: &str = "log";
+const FIRST: At = At::First(true);
+/// How many producers, and how many stored offsets, a stream knows by name.
+const NAMES_MAX: u64 = 100_000;
+
+fn start() -> Cluster {
+    let mut cluster = Cluster::prepare(&[]);
+    (0..NODES)
+        .for_each(|node| cluster.configure(node, "stream", &format!("listen = [{:?}]", cluster.stream_address(node))));
+    cluster.start_all();
+    connect(&cluster, 0).create(STREAM);
+    cluster
+}
+
+fn connect(cluster: &Cluster, node: usize) -> Client {
+    Client::connect(&cluster.stream_address(node))
+}
+
+fn producer(cluster: &Cluster, node: usize) -> Client {
+    let mut client = connect(cluster, node);
+    client.declare_publisher("producer", STREAM);
+    client
+}
+
+fn reader(cluster: &Cluster, node: usize, start: At) -> Client {
+    let mut client = connect(cluster, node);
+    client.subscribe(STREAM, start, &[]);
+    client
+}
+
+/// Publishes and reads a stream of `STREAM_MESSAGES`. Its leader is killed under each, and at last all nodes are.
+#[test]
+fn a_long_stream_has_each_message_once_although_its_leader_is_killed() {
+    const WINDOW: u64 = 20_000;
+    let count = std::env::var("STREAM_MESSAGES").map_or(1_000_000, |count| count.parse().expect("a number"));
+    let mut cluster = start();
+    cluster.lead(0, STREAM, 0);
+    let (mut publisher, mut confirmed) = (producer(&cluster, 0), 0);
+    for first in (0..count).step_by(WINDOW as usize) {
+        let end = count.min(first + WINDOW);
+        publisher.send(first..end);
+        if first / WINDOW == count / WINDOW / 3 {
+            // The producer's node dies with the leader, so it sends again what is not confirmed.
+            cluster.kill(0);
+            publisher = producer(&cluster, 1);
+            assert!((confirmed..=end).contains(&(publisher.query(key::QUERY_SEQUENCE, "producer", STREAM) + 1)));
+            publisher.send(confirmed..end);
+            cluster.start_node(0);
+        } else if first / WINDOW == count / WINDOW * 2 / 3 {
+            cluster.await_healthy();
+            cluster.lead(2, STREAM, 2);
+            cluster.kill(2);
+            cluster.start_node(2);
+        }
+        confirmed = publisher.await_confirms(confirmed..first);
+    }
+    publisher.await_confirms(confirmed..count);
+
+    cluster.await_healthy();
+    cluster.lead(0, STREAM, 0);
+    let mut subscriber = reader(&cluster, 2, FIRST);
+    let half = subscriber.read(0..count / 2);
+    client::store_offset(&mut subscriber.out, "reader", STREAM, half);
+    cluster.kill(0);
+    assert_eq!(subscriber.read(half..count), count);
+    assert_eq!(subscriber.query(key::QUERY_OFFSET, "reader", STREAM), half);
+
+    cluster.kill_all(&[1, 2]);
+    cluster.start_all();
+    let mut publisher = producer(&cluster, 0);
+    assert_eq!(publisher.query(key::QUERY_OFFSET, "reader", STREAM), half);
+    publisher.publish(count - 1_000..count + 1);
+    assert_eq!(reader(&cluster, 1, At::Offset(half)).read(half..count + 1), count + 1);
+    cluster.finish();
+}
+
+#[test]
+fn a_groups_next_member_goes_on_where_the_last_one_has_stopped() {
+    let mut cluster = start();
+    ctl(&cluster, "add_super_stream orders --binding-keys north,south");
+    let (partition, mut publisher) = ("orders-south", connect(&cluster, 0));
+    let routed = publisher.call(key::ROUTE, Code::Ok, |request| request.str("south").str("orders"));
+    assert!(routed.ends_with(partition.as_bytes()));
+    publisher.declare_publisher("", partition);
+    cluster.lead(0, partition, 2);
+    let join = |node| {
+        let mut member = connect(&cluster, node);
+        member.subscribe(
+            partition,
+            FIRST,
+            &[("single-active-consumer", "true"), ("name", "app"), ("super-stream", "orders")],
+        );
+        member
+    };
+    let take_over = |member: &mut Client, from: u64| {
+        let update = member.await_update(true);
+        assert_eq!(member.query(key::QUERY_OFFSET, "app", partition), from);
+        client::updated(&mut member.out, update, At::Offset(from));
+        assert_eq!(member.read(from..from + 100), from + 100);
+    };
+
+    client::store_offset(&mut publisher.out, "app", partition, 0);
+    publisher.publish(0..100);
+    let mut first = join(1);
+    take_over(&mut first, 0);
+    // The second partition is for the second member, but not before the first one has stepped down.
+    let mut second = join(2);
+    let update = first.await_update(false);
+    publisher.publish(100..200);
+    await_rows(&cluster, "list_stream_consumer_groups", "orders-south app 1 2");
+    client::store_offset(&mut first.out, "app", partition, 100);
+    client::updated(&mut first.out, update, At::Next(true));
+    first.flush();
+    take_over(&mut second, 100);
+    await_rows(&cluster, "list_stream_consumers active", "false,true");
+
+    client::store_offset(&mut second.out, "app", partition, 200);
+    assert_eq!(second.query(key::QUERY_OFFSET, "app", partition), 200);
+    cluster.kill(2);
+    publisher.publish(200..300);
+    take_over(&mut first, 200);
+
+    publisher.call(key::DELETE_SUPER_STREAM, Code::Ok, |request| request.str("orders"));
+    first.expect(|frame| *frame == Incoming::MetadataUpdate(partition.to_owned()));
+    await_rows(&cluster, "list_queues name", STREAM);
+    cluster.finish();
+}
+
+#[test]
+fn amqp_clients_and_backups_see_the_same_stream() {
+    let cluster = start();
+    let (mut publisher, mut amqp) = (producer(&cluster, 1), cluster.login(2).connect());
+    fill(&mut amqp, STREAM, &["0", "1"]);
+    publisher.publish(2..4);
+    let entries = [b"4", b"5", b"6"].map(|body| client::entry(body));
+    client::publish(&mut publisher.out, 0, [(6, client::sub_entry(&entries))]);
+    publisher.await_confirms(6..7);
+    publisher.publish(6..7);
+    publisher.publish(7..10);
+    client::store_offset(&mut publisher.out, "reader", STREAM, 5);
+    await_rows(&cluster, "list_stream_tracking log", "offset reader 5,writer producer 9");
+
+    let file = cluster.path(0).join("backup").to_string_lossy().into_owned();
+    ctl(&cluster, &format!("backup {file}"));
+    publisher.call(key::DELETE, Code::Ok, |request| request.str(STREAM));
+    ctl(&cluster, &format!("restore {file}"));
+    await_rows(&cluster, "list_stream_tracking log", "offset reader 5,writer producer 9");
+    producer(&cluster, 2).publish(8..12);
+    assert_eq!(reader(&cluster, 0, FIRST).read(0..12), 12);
+
+    let (channel, mut from_five) = (amqp.channel(), consume(STREAM, "reader"));
+    from_five.arguments = Table::from([("x-stream-offset", 5)]);
+    amqp.call(channel, &prefetch(100));
+    amqp.call(channel, &from_five);
+    (5..12).for_each(|offset| assert_eq!(amqp.delivery(channel).text(), offset.to_string()));
+    cluster.finish();
+}
+
+#[test]
+fn a_stream_forgets_only_the_names_beyond_its_bound() {
+    let mut cluster = start();
+    let mut publisher = producer(&cluster, 0);
+    cluster.kill(2);
+    for number in 0..2 * NAMES_MAX {
+        client::store_offset(&mut publisher.out, &number.to_string(), STREAM, number);
+        if number % 1_000 == 0 {
+            client::store_offset(&mut publisher.out, "busy", STREAM, number);
+            assert_eq!(publisher.query(key::QUERY_OFFSET, "busy", STREAM), number);
+        }
+    }
+    publisher.publish(0..300_000);
+    let before = ctl(&cluster, "truncate_stream log --before 200000");
+    let first: u64 = before.split('\t').next().and_then(|first| first.parse().ok()).expect(&before);
+    assert!((1..=200_000).contains(&first), "{before}");
+    ctl(&cluster, "reset_offset --stream log --reference busy");
+
+    cluster.start_node(2);
+    cluster.await_healthy();
+    cluster.lead(2, STREAM, 2);
+    let mut subscriber = reader(&cluster, 2, FIRST);
+    subscriber.read(first..300_000);
+    assert_eq!(subscriber.query(key::QUERY_OFFSET, "busy", STREAM), 0);
+    assert_eq!(subscriber.query(key::QUERY_OFFSET, "101000", STREAM), 101_000);
+    subscriber.call(key::QUERY_OFFSET, Code::NoOffset, |request| request.str("99000").str(STREAM));
+    assert_eq!(ctl(&cluster, "list_stream_tracking log --offset").lines().count() as u64, NAMES_MAX);
+    cluster.finish();
+}
+
+#[test]
+fn alarms_drains_and_permissions_hold_as_for_other_clients() {
+    let cluster = start();
+    let (mut publisher, mut sent) = (producer(&cluster, 1), 0);
+    ctl(&cluster, "set_disk_free_limit 1000000GB");
+    await_some("the publisher is blocked", PATIENCE, || {
+        publisher.send(sent..sent + 1);
+        sent += 1;
+        Some(ctl(&cluster, "list_connections state"))
+            .filter(|states| states.contains("blocked"))
+            .ok_or_else(String::new)
+    });
+    let mut subscriber = reader(&cluster, 2, FIRST);
+    ctl(&cluster, "set_disk_free_limit 1MB");
+    publisher.await_confirms(0..sent);
+    subscriber.read(0..sent);
+    await_rows(&cluster, "list_stream_publishers reference messages_confirmed", &format!("producer {sent}"));
+
+    let mut brokers =
+        || Reader(&publisher.call(key::METADATA, Code::Ok, |request| request.list([STREAM], Writer::str))).u32().ok();
+    assert_eq!(brokers(), Some(3));
+    cluster.ctl(2, &["drain"]).expect("the cluster is whole");
+    assert_eq!(subscriber.receive(), None);
+    await_some("the drained node is not named", PATIENCE, || {
+        brokers().filter(|count| *count == 2).ok_or_else(String::new)
+    });
+
+    ctl(&cluster, "add_user visitor secret");
+    let log_in = |password| Client::try_connect(&cluster.stream_address(0), ("visitor", password));
+    assert_eq!(log_in("wrong").err(), Some(Code::LoginFailed as u16));
+    ctl(&cluster, "set_permissions visitor ^$ ^$ ^log$");
+    let mut visitor = log_in("secret").expect("the user may read");
+    visitor.call(key::DECLARE_PUBLISHER, Code::AccessRefused, |request| request.u8(0).str("").str(STREAM));
+    visitor.call(key::DELETE, Code::AccessRefused, |request| request.str(STREAM));
+    visitor.subscribe(STREAM, At::Next(true), &[]);
+    ctl(&cluster, "set_permissions visitor ^$ ^$ ^$");
+    visitor.expect(|frame| matches!(frame, Incoming::MetadataUpdate(_)));
+    visitor
+        .call(key::SASL_AUTHENTICATE, Code::LoginFailed, |request| request.str("PLAIN").u32(10).raw(b"\0visitor\0x"));
+
+    cluster.login(0).connect().call(1, &quorum("work"));
+    publisher.call(key::DELETE, Code::NoStream, |request| request.str("work"));
+    publisher.call(key::CREATE, Code::PreconditionFailed, |request| request.str("work").u32(0));
+    cluster.finish();
+}

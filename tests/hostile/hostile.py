@@ -31,6 +31,7 @@ import nodes
 import slow_reads  # noqa: F401 (it adds its cases)
 import stomp  # noqa: F401 (it adds its cases)
 import strangers  # noqa: F401 (it adds its cases)
+import streams  # noqa: F401 (it adds its cases)
 from amqp import Closed, Connection, method, publish
 from attacks import CASES
 from nodes import PATIENCE_S, PORTS, REACH_S

@@ -21,6 +21,7 @@ def ports(variable):
 PORTS, HTTP, METRICS = map(ports, ("WARREN_TEST_AMQP", "WARREN_TEST_HTTP", "WARREN_TEST_METRICS"))
 MQTT, WEBSOCKET = map(ports, ("WARREN_TEST_MQTT", "WARREN_TEST_WS"))
 STOMP, WEB_STOMP = map(ports, ("WARREN_TEST_STOMP", "WARREN_TEST_STOMP_WS"))
+STREAM = ports("WARREN_TEST_STREAM")
 CLUSTER = [int(os.environ["WARREN_CLUSTER_BASE"]) + node for node in range(len(PORTS))]
 # While this file exists, the nodes' reads are slow.
 SLOW_READS = Path(os.environ["WARREN_CLUSTER_DIR"], "slow-reads")

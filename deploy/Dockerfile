@@ -30,7 +30,7 @@ LABEL org.springframework.boot.service-connection=rabbitmq \
       org.opencontainers.image.title=Warren org.opencontainers.image.licenses=Apache-2.0
 VOLUME /var/lib/rabbitmq
 # RabbitMQ's ports. Nothing listens on 4369, but Testcontainers and others expect the list to be the same.
-EXPOSE 1883 4369 5671 5672 8883 15671 15672 15673 15674 15675 15676 15691 15692 25672 61613 61614
+EXPOSE 1883 4369 5551 5552 5671 5672 8883 15671 15672 15673 15674 15675 15676 15691 15692 25672 61613 61614
 ENTRYPOINT ["docker-entrypoint.sh"]
 CMD ["rabbitmq-server"]
 

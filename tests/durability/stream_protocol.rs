@@ -1,6 +1,6 @@
 //! The stream protocol: named producers, stored offsets and consumer groups while nodes fail, and what operators do with them.
 
-use warren_tests::amqp::shorthand::{consume, fill, prefetch, quorum};
+use warren_tests::amqp::shorthand::{bind, consume, exchange, fill, prefetch, quorum};
 use warren_tests::amqp::wire::Table;
 use warren_tests::cluster::{Cluster, NODES, PATIENCE, await_some};
 use warren_tests::stream::{At, Client, Code, Incoming, Reader, Writer, client, key};
@@ -147,6 +147,7 @@ fn amqp_clients_and_backups_see_the_same_stream() {
     publisher.publish(6..7);
     publisher.publish(7..10);
     client::store_offset(&mut publisher.out, "reader", STREAM, 5);
+    publisher.flush();
     await_rows(&cluster, "list_stream_tracking log", "offset reader 5,writer producer 9");
 
     let file = cluster.path(0).join("backup").to_string_lossy().into_owned();
@@ -191,7 +192,8 @@ fn a_stream_forgets_only_the_names_beyond_its_bound() {
     assert_eq!(subscriber.query(key::QUERY_OFFSET, "busy", STREAM), 0);
     assert_eq!(subscriber.query(key::QUERY_OFFSET, "101000", STREAM), 101_000);
     subscriber.call(key::QUERY_OFFSET, Code::NoOffset, |request| request.str("99000").str(STREAM));
-    assert_eq!(ctl(&cluster, "list_stream_tracking log --offset").lines().count() as u64, NAMES_MAX);
+    let listed = ctl(&cluster, "list_stream_tracking log --offset");
+    assert_eq!(listed.lines().filter(|line| line.starts_with("offset\t")).count() as u64, NAMES_MAX);
     cluster.finish();
 }
 
@@ -235,7 +237,12 @@ fn alarms_drains_and_permissions_hold_as_for_other_clients() {
     visitor
         .call(key::SASL_AUTHENTICATE, Code::LoginFailed, |request| request.str("PLAIN").u32(10).raw(b"\0visitor\0x"));
 
-    cluster.login(0).connect().call(1, &quorum("work"));
+    let mut amqp = cluster.login(0).connect();
+    let channel = amqp.channel();
+    amqp.call(channel, &quorum("work"));
+    amqp.call(channel, &exchange("plain", "topic"));
+    amqp.call(channel, &bind(STREAM, "plain", "#"));
+    publisher.call(key::DELETE_SUPER_STREAM, Code::PreconditionFailed, |request| request.str("plain"));
     publisher.call(key::DELETE, Code::NoStream, |request| request.str("work"));
     publisher.call(key::CREATE, Code::PreconditionFailed, |request| request.str("work").u32(0));
     cluster.finish();

@@ -126,7 +126,8 @@ fn a_cluster_is_upgraded_rolled_back_and_upgraded_for_good() {
     declare_ordered(&cluster, 0, "ordered").expect("every release accepts it");
     let has_groups = add_two_and_hold(&cluster, 0, "ordered") == 1;
     let mut client = cluster.login(0).connect();
-    client.call(1, &with("log", "stream", Table::default()));
+    let channel = client.channel();
+    client.call(channel, &with("log", "stream", Table::default()));
     fill(&mut client, "log", &["0", "1"]);
     client.close();
     let definitions = ctl(&cluster, 0, &["export_definitions"]);

@@ -16,8 +16,8 @@ from attacks10 import damaged
 from nodes import PORTS, STREAM
 from stream import Client, create, declare_publisher, pairs, publish, request, sub_entry, subscribe, text
 
-# The default of `stream.sub_entry_bytes_max`.
-PLAIN_BYTES_MAX = 64 << 20
+# The default of `amqp.message_size_max`.
+PLAIN_BYTES_MAX = 16 << 20
 BOMB_STREAMS = [f"bombs.{number}" for number in range(12)]
 
 
@@ -97,8 +97,8 @@ def stream_clients_read_neither_chunks_nor_responses(end, me):
 
 
 def publish_bombs():
-    """Each sub-entry has one message of one byte, and zeros up to the size limit. A node may refuse them."""
-    plain = amqp.long(b"x").ljust(PLAIN_BYTES_MAX, b"\0")
+    """Each sub-entry has one message of zeros, up to the size limit."""
+    plain = amqp.long(bytes(PLAIN_BYTES_MAX - 4))
     bomb, client = sub_entry(stream.GZIP, 1, len(plain), gzip.compress(plain)), Client()
     for number, name in enumerate(BOMB_STREAMS):
         client.call(create(name))

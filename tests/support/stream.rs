@@ -6,8 +6,7 @@ use std::net::TcpStream;
 use std::ops::Range;
 
 use bytes::{Bytes, BytesMut};
-pub use warren_proto::queue::stream_from::At;
-pub use warren_stream::client::{self, Incoming};
+pub use warren_stream::client::{self, At, Incoming};
 pub use warren_stream::codec::{Code, Reader, Writer, key};
 
 use crate::cluster::PATIENCE;
@@ -173,7 +172,8 @@ impl Client {
                 client::credit(&mut self.out, 0, 1);
                 while chunk.next(|offset, message| {
                     // A message from an AMQP client has further sections before its body.
-                    let id = client::body(message).unwrap_or(&message[message.len() - offset.to_string().len()..]);
+                    let id =
+                        client::body(message).unwrap_or_else(|| &message[message.len() - offset.to_string().len()..]);
                     assert_eq!(
                         (offset, str::from_utf8(id).ok().and_then(|id| id.parse().ok())),
                         (offsets.start, Some(offset))

@@ -97,7 +97,11 @@ impl Rules for StreamMachine {
                 append.ids.iter().flat_map(|range| (0..range.len).map(|nth| range.first.saturating_add(nth.into())));
             let known = ids.zip(bundle::entries(stored)).take_while(|(id, _)| Some(*id) <= highest);
             duplicates = known.fold(0, |sum: u32, (_, entry)| sum.saturating_add(entry.messages));
-            self.sequences.set(&append.producer, last.max(highest.unwrap_or(0)), self.base.config.bounds.names_max);
+            self.sequences.set(
+                &append.producer,
+                last.max(highest.unwrap_or(0)),
+                (self.base.config.bounds.names_max, append.names_bytes),
+            );
         }
         if let Some(messages @ 1..) = append.messages.checked_sub(duplicates) {
             self.stream.append(*log_ref, messages, duplicates);
@@ -114,7 +118,9 @@ impl Rules for StreamMachine {
         if state.count() == 0 {
             let Ok(saved) = SavedNames::decode(&*state.own) else { return false };
             for (names, saved) in [(&mut self.sequences, saved.sequences), (&mut self.offsets, saved.offsets)] {
-                saved.iter().for_each(|one| names.set(&one.name, one.number, self.base.config.bounds.names_max));
+                saved
+                    .iter()
+                    .for_each(|one| names.set(&one.name, one.number, (self.base.config.bounds.names_max, u64::MAX)));
             }
             return true;
         }
@@ -131,9 +137,10 @@ impl Rules for StreamMachine {
         _: Option<&Arrival<'_>>,
         out: &mut Vec<Effect>,
     ) -> Option<bool> {
-        let (slot, request) = (slot?, StreamRequest::decode(request).ok()?.kind?);
+        let StreamRequest { kind, names_bytes } = StreamRequest::decode(request).ok()?;
+        let (slot, request) = (slot?, kind?);
         self.base.require_version(version::STREAM_PROTOCOL);
-        self.perform(slot, &request, out);
+        self.perform(slot, &request, names_bytes, out);
         self.answer(slot, seq, &request, out);
         Some(true)
     }

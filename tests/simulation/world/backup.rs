@@ -280,8 +280,8 @@ impl World {
             let mut last = BTreeMap::new();
             let records = messages.iter().filter_map(|message| Some((message.state.as_ref()?, &message.payload)));
             let singles = records.filter(|(state, _)| state.count() > 0).flat_map(|(state, payload)| {
-                message::bundle::messages(payload.clone(), 0)
-                    .map(move |(nth, payload)| (state, u64::from(nth), payload))
+                message::bundle::messages(payload.clone(), 0, usize::MAX)
+                    .map(move |(nth, payload, _)| (state, u64::from(nth), payload))
             });
             for ((state, nth, payload), offset) in singles.zip(0..) {
                 let id = message::Message::read(&payload).ok().and_then(|read| name(&read.body(&payload)));

@@ -66,11 +66,14 @@ impl Catalog {
             self.add_load(&layout.wanted, layout.leader);
             self.layouts.entry(layout).or_default().insert(queue.group);
         }
+        self.streams += usize::from(queue.kind == super::Kind::Stream);
         self.groups.insert(queue.group, queue);
     }
 
     pub(super) fn remove_group(&mut self, group: GroupId) {
-        let Some(layout) = self.groups.remove(&group).and_then(|queue| Layout::of(&queue)) else { return };
+        let Some(queue) = self.groups.remove(&group) else { return };
+        self.streams -= usize::from(queue.kind == super::Kind::Stream);
+        let Some(layout) = Layout::of(&queue) else { return };
         layout.wanted.iter().for_each(|node| self.load[node].replicas -= 1);
         self.load[&layout.leader].leaders -= 1;
         for node in layout.wanted.iter().chain([&layout.leader]) {

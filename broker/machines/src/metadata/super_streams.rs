@@ -104,6 +104,11 @@ fn table(key: &'static str, value: impl Into<Value>) -> Table {
 }
 
 impl Catalog {
+    /// The number of streams in all vhosts.
+    pub fn stream_count(&self) -> usize {
+        self.streams
+    }
+
     /// The streams that are bound to an exchange, in their order.
     pub fn partitions(&self, vhost: &str, name: &str) -> Result<Vec<Partition<'_>>, Refusal> {
         self.expect_exchange(vhost, name)?;
@@ -121,8 +126,14 @@ impl Catalog {
 
     /// The one change that deletes a super stream with its partitions.
     pub fn super_stream_deletion(&self, vhost: &VhostName, name: &str) -> Result<Change, Refusal> {
-        let streams =
-            self.partitions(vhost, name)?.into_iter().map(|(queue, _)| Change::DeleteQueue { group: queue.group });
+        let partitions = self.partitions(vhost, name)?;
+        if let Some((queue, _)) = partitions.iter().find(|(_, binding)| binding.arguments.unpack().get(ORDER).is_none())
+        {
+            let text =
+                format!("'{name}' is no super stream: the stream '{}' is bound to it without {ORDER}", queue.name);
+            return Err(Refusal::new(Reason::PreconditionFailed, text));
+        }
+        let streams = partitions.into_iter().map(|(queue, _)| Change::DeleteQueue { group: queue.group });
         let exchange = DeleteExchange { vhost: vhost.clone(), name: name.into(), if_unused: false };
         Ok(Change::All([Change::DeleteExchange(exchange)].into_iter().chain(streams).collect()))
     }

@@ -21,6 +21,7 @@ mod placements;
 mod properties;
 mod reconciler;
 mod retries;
+mod super_streams;
 mod versions;
 
 /// A machine, with a stand-in for the exchange actors that publish routes.

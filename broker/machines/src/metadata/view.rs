@@ -204,6 +204,8 @@ pub struct Catalog {
     pub(super) connections: OrdMap<SessionId, Arc<TrackedConnection>>,
     pub(super) vhosts: OrdMap<VhostName, VhostContents>,
     pub(super) groups: OrdMap<GroupId, Arc<Queue>>,
+    /// How many of them are streams.
+    pub(super) streams: usize,
     /// The filters of each inbox and store.
     pub(super) filters: OrdMap<GroupId, Filters>,
     /// Exclusive queues by owner.

@@ -40,8 +40,8 @@ pub type Groups = BTreeMap<String, Group>;
 
 impl StreamMachine {
     /// Makes the change that the session in this slot asks for.
-    pub(super) fn perform(&mut self, slot: u32, request: &Kind, out: &mut Vec<Effect>) {
-        let names_max = self.base.config.bounds.names_max;
+    pub(super) fn perform(&mut self, slot: u32, request: &Kind, names_bytes: u64, out: &mut Vec<Effect>) {
+        let names_max = (self.base.config.bounds.names_max, names_bytes);
         match request {
             Kind::StoreOffset(stored) => self.offsets.set(&stored.name, stored.number, names_max),
             Kind::ResetOffset(name) if self.offsets.get(name).is_some() => self.offsets.set(name, 0, names_max),

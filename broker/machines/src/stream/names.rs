@@ -9,6 +9,8 @@ use crate::base::snapshot::{Error, NUMBER_MAX, Reader, Writer, ensure};
 
 /// The memory of a name without its text.
 const NAME_BYTES: usize = 72 + 2 * TREE_ENTRY;
+/// There is always room for as many names as RabbitMQ keeps.
+const FEW_NAMES: usize = 255;
 
 /// A bounded map from names to numbers.
 #[derive(Clone, Debug, Default)]
@@ -27,15 +29,18 @@ impl Names {
         self.numbers.get(name).map(|(number, _)| *number)
     }
 
-    /// Sets a name's number, and forgets the oldest name if there are more than `len_max` then.
-    pub(super) fn set(&mut self, name: &str, number: u64, len_max: usize) {
+    /// Sets a name's number. A new name replaces the oldest if there would be more than `len_max`, or if they would take more
+    /// than `bytes_max` of memory.
+    pub(super) fn set(&mut self, name: &str, number: u64, (len_max, bytes_max): (usize, u64)) {
+        let len = self.numbers.len();
         let age = self.by_age.last_key_value().map_or(0, |(last, _)| last + 1);
         let known = self.numbers.get(name).and_then(|(_, age)| self.by_age.remove(age));
         self.text_bytes += if known.is_some() { 0 } else { name.len() };
         let name = known.unwrap_or_else(|| name.into());
         self.numbers.insert(Arc::clone(&name), (number, age));
         self.by_age.insert(age, name);
-        if self.numbers.len() > len_max
+        let is_too_large = self.numbers.len() > len.max(FEW_NAMES) && self.memory() as u64 > bytes_max;
+        if (self.numbers.len() > len_max || is_too_large)
             && let Some((_, oldest)) = self.by_age.pop_first()
         {
             self.numbers.remove(&oldest);
@@ -66,8 +71,28 @@ impl Names {
     pub(super) fn read(input: &mut Reader<'_>) -> Result<Self, Error> {
         let mut names = Self { dropped: input.take()?, ..Self::default() };
         while let Some((name, number)) = input.item()? {
-            names.set(name, number, usize::MAX);
+            names.set(name, number, (usize::MAX, u64::MAX));
         }
         ensure(names.dropped <= NUMBER_MAX, "names").map(|()| names)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_new_name_replaces_the_oldest_at_either_bound() {
+        for (bounds, len) in
+            [((300, u64::MAX), 300), ((usize::MAX, 400 * (NAME_BYTES as u64 + 5)), 400), ((1_000, 0), FEW_NAMES)]
+        {
+            let mut names = Names::default();
+            for number in 10_000..50_000 {
+                names.set(&number.to_string(), number, bounds);
+                names.set("often", number, bounds);
+            }
+            assert_eq!((names.iter().count(), names.dropped as usize), (len, 40_001 - len));
+            assert_eq!(["10000", "49999", "often"].map(|name| names.get(name)), [None, Some(49_999), Some(49_999)]);
+        }
     }
 }

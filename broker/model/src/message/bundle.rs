@@ -11,7 +11,7 @@
 //! Integers are big-endian, and the entries are those of the protocol. So its readers get them as they are, and nobody looks
 //! into a message unless a reader of another protocol asks for it.
 
-use std::io::Read;
+use std::io::{BufReader, Read};
 use std::ops::Range;
 
 use bytes::{Bytes, BytesMut};
@@ -25,6 +25,8 @@ use super::format::{self, Head};
 pub const PLAIN_BYTES_MAX: usize = 64 << 20;
 /// The highest number of a compression: 0 is none, and then come gzip, Snappy, LZ4 and Zstandard.
 const COMPRESSION_MAX: u8 = 4;
+/// Decompressing a byte counts as reading this many.
+const DECOMPRESSION_COST: usize = 4;
 const SUB_ENTRY: u8 = 0x80;
 const SUB_ENTRY_HEAD_LEN: usize = 11;
 
@@ -76,27 +78,30 @@ impl<'a> Entry<'a> {
     /// The messages of a sub-entry. One whose data are not what its head says has them as its only message.
     fn unpack(&self, (compression, plain_len): (u8, usize)) -> Vec<Bytes> {
         let data = &self.encoded[SUB_ENTRY_HEAD_LEN..];
-        let unpacked = decompress(compression, data, plain_len.min(PLAIN_BYTES_MAX)).and_then(|plain| {
-            let mut rest = &plain[..];
-            let mut next = || Entry::take(&mut rest).filter(|entry| entry.sub_entry().is_none());
-            (0..self.messages).map(|_| Some(plain.slice_ref(&next()?.encoded[4..]))).collect()
+        let unpacked = decoder(compression, data).and_then(|decoder| {
+            let mut plain = BufReader::new(decoder.take(plain_len.min(PLAIN_BYTES_MAX) as u64));
+            (0..self.messages).map(|_| read_message(&mut plain)).collect()
         });
         unpacked.unwrap_or_else(|| vec![Bytes::copy_from_slice(data)])
     }
 }
 
-/// Decompresses at most `len_max` bytes. `None` if the data are damaged.
-fn decompress(compression: u8, data: &[u8], len_max: usize) -> Option<Bytes> {
-    let decoder: Box<dyn Read> = match compression {
-        0 => return Some(Bytes::copy_from_slice(data)),
+/// `None` if the data are damaged.
+fn decoder(compression: u8, data: &[u8]) -> Option<Box<dyn Read + '_>> {
+    Some(match compression {
+        0 => Box::new(data),
         1 => Box::new(flate2::bufread::MultiGzDecoder::new(data)),
         2 => Box::new(snap::read::FrameDecoder::new(data)),
         3 => Box::new(lz4_flex::frame::FrameDecoder::new(data)),
         _ => Box::new(ruzstd::decoding::StreamingDecoder::new(data).ok()?),
-    };
-    let mut plain = Vec::new();
-    decoder.take(len_max as u64).read_to_end(&mut plain).ok()?;
-    Some(plain.into())
+    })
+}
+
+fn read_message(plain: &mut impl Read) -> Option<Bytes> {
+    let (mut len, mut message) = ([0; 4], Vec::new());
+    plain.read_exact(&mut len).ok()?;
+    let len = u32::from_be_bytes(len);
+    (plain.take(len.into()).read_to_end(&mut message).ok()? == len as usize).then(|| message.into())
 }
 
 /// The entries of a bundle.
@@ -180,8 +185,10 @@ pub struct Unpacker {
     entries: Vec<(u32, Range<usize>, Range<usize>)>,
     /// The position of the sub-entry that was read last, and its messages.
     unpacked: Option<(usize, Vec<Bytes>)>,
-    /// The bytes that it has read or decompressed. The caller may reset it.
+    /// Its work so far, in bytes that take as long to read. The caller may reset it.
     pub cost: usize,
+    /// Sub-entries that are larger without their compression are skipped.
+    plain_bytes_max: usize,
 }
 
 impl Unpacker {
@@ -196,7 +203,7 @@ impl Unpacker {
             next = next.saturating_add(entry.messages);
             (before, range(entry.encoded), range(entry.filter_value))
         });
-        Self { entries: located.collect(), cost: payload.len(), payload, unpacked: None }
+        Self { entries: located.collect(), cost: payload.len(), payload, unpacked: None, plain_bytes_max: usize::MAX }
     }
 
     /// The publish payload and the filter value of the bundle's `nth` message, counted from 0. If that does not exist, the
@@ -208,13 +215,17 @@ impl Unpacker {
         let entry = Entry::take(&mut &self.payload[encoded]).ok_or(next)?;
         let message = match entry.sub_entry() {
             None => (nth == before).then(|| self.payload.slice_ref(&entry.encoded[4..])),
+            Some((_, plain_len)) if plain_len > self.plain_bytes_max => None,
             Some(head) => {
                 self.unpacked.take_if(|(known, _)| *known != at);
                 let (_, messages) = self.unpacked.get_or_insert_with(|| {
-                    self.cost += entry.encoded.len().max(head.1.min(PLAIN_BYTES_MAX));
+                    self.cost += entry.encoded.len()
+                        + if head.0 == 0 { 0 } else { DECOMPRESSION_COST * head.1.min(PLAIN_BYTES_MAX) };
                     (at, entry.unpack(head))
                 });
-                messages.get((nth - before) as usize).cloned()
+                let (message, len) = (messages.get((nth - before) as usize).cloned(), messages.len());
+                self.unpacked.take_if(|_| (nth - before) as usize + 1 >= len);
+                message
             }
         };
         let bundle = Stored::decode(&self.payload).map_err(|_| next)?;
@@ -222,16 +233,19 @@ impl Unpacker {
     }
 }
 
-/// The messages in a publish payload from its `nth` on, each as a publish payload with its number.
-pub fn messages(payload: Bytes, mut nth: u32) -> impl Iterator<Item = (u32, Bytes)> {
-    let mut unpacker = format::is_bundle(&payload).then(|| Unpacker::new(payload.clone()));
-    let single = (unpacker.is_none() && nth == 0).then_some((0, payload));
+/// The messages in a publish payload from its `nth` on, each as a publish payload with its number and its [`Unpacker::cost`].
+/// Sub-entries that have more than `plain_bytes_max` without their compression are skipped.
+pub fn messages(payload: Bytes, mut nth: u32, plain_bytes_max: usize) -> impl Iterator<Item = (u32, Bytes, usize)> {
+    let mut unpacker =
+        format::is_bundle(&payload).then(|| Unpacker { plain_bytes_max, cost: 0, ..Unpacker::new(payload.clone()) });
+    let single = (unpacker.is_none() && nth == 0).then_some((0, payload, 0));
     single.into_iter().chain(std::iter::from_fn(move || {
+        let unpacker = unpacker.as_mut()?;
         while nth < u32::MAX {
-            match unpacker.as_mut()?.message(nth) {
+            match unpacker.message(nth) {
                 Ok((message, _)) => {
                     nth += 1;
-                    return Some((nth - 1, message));
+                    return Some((nth - 1, message, std::mem::take(&mut unpacker.cost)));
                 }
                 Err(next) => nth = next,
             }

@@ -2,7 +2,7 @@
 
 use bytes::{Buf as _, Bytes, BytesMut};
 use warren_model::message::bundle::Entry;
-use warren_proto::queue::stream_from::At;
+pub use warren_proto::queue::stream_from::At;
 
 use crate::codec::{Code, Flaw, Reader, Writer, key};
 

@@ -34,6 +34,8 @@ mod topology;
 const NAME_LEN_MAX: usize = 255;
 /// What a frame may have beside its one message, if frames have no size limit of their own.
 const FRAME_OVERHEAD_MAX: u64 = 64 << 10;
+/// The most frames before the virtual host is open. Clients need five.
+const OPENING_FRAMES_MAX: u8 = 16;
 /// How soon a request is looked at again that waits because the client does not read its responses.
 const UNREAD_POLL_MS: u64 = 10;
 /// The cost of a request, and of each 16 bytes of its response, in steps of a turn's work.
@@ -47,6 +49,7 @@ pub struct Connection {
     channel: ChannelId,
     /// The SASL mechanism and the user name of the login.
     login: (String, Option<String>),
+    opening_frames: u8,
     /// The size limit for frames that Tune has agreed on; 0: none.
     frame_max: u32,
     /// The version of Deliver that the client gets.
@@ -247,6 +250,7 @@ impl Connection {
             session,
             channel: ChannelId::default(),
             login: Default::default(),
+            opening_frames: 0,
             frame_max: 0,
             deliver_version: 1,
             input_len: 0,
@@ -320,7 +324,13 @@ impl Connection {
                 self.session
                     .add_work(REQUEST_STEPS + self.session.output_len().saturating_sub(before) / BYTES_PER_STEP);
             }
-            (frame, _) => self.open(frame),
+            (_, false) if self.opening_frames == OPENING_FRAMES_MAX => {
+                self.fail(Code::UnknownFrame, &format!("the connection is not open after {OPENING_FRAMES_MAX} frames"));
+            }
+            (frame, is_running) => {
+                self.opening_frames += u8::from(!is_running);
+                self.open(frame);
+            }
         }
         Ok(())
     }

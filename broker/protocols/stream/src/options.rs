@@ -47,7 +47,7 @@ fn protocol() -> Vec<Opt<Settings>> {
         heartbeat_s => number("SECONDS", 0..=65_535).rabbitmq("stream.heartbeat", Same),
         /// The most partitions of a new super stream
         partitions_max => number("N", 1..=10_000).rabbitmq("stream.max_super_stream_partitions", Limit),
-        /// The largest sub-entry, without its compression
+        /// The largest sub-entry, without its compression; amqp.message_size_max applies too
         sub_entry_bytes_max =>
             bytes(1..=PLAIN_BYTES_MAX as i64).rabbitmq("stream.max_uncompressed_sub_entry_batch_size", Limit),
     })

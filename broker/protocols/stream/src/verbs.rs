@@ -33,7 +33,7 @@ pub(crate) const VERBS: &[Verb] = &[
     verb!("activate_stream_consumer", activate),
     verb!("list_stream_tracking", list_tracking),
     verb!("reset_offset", reset_offset, Some("vhost stream reference")),
-    verb!("truncate_stream", truncate, Some("vhost stream before")),
+    verb!("truncate_stream", truncate, Some("vhost stream before:number")),
     verb!("add_super_stream", add_super_stream),
     verb!("delete_super_stream", delete_super_stream, Some("vhost name")),
     verb!("stream_query_here", query_here),
@@ -239,7 +239,9 @@ async fn call(admin: &Admin, request: &Request, kind: stream_request::Kind) -> R
     check_version(admin)?;
     let stream = stream_of(admin, request)?;
     admin.check_moved(&stream.vhost)?;
-    let answer = admin.call_machine(stream.group, &StreamRequest { kind: Some(kind) }.encode_to_vec()).await?;
+    let answer = admin
+        .call_machine(stream.group, &StreamRequest { kind: Some(kind), ..StreamRequest::default() }.encode_to_vec())
+        .await?;
     StreamAnswer::decode(answer).map_err(|_| Failure::unavailable())
 }
 

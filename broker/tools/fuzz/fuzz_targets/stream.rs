@@ -29,7 +29,7 @@ fuzz_target!(|data: &[u8]| {
     let (messages, (head, body)) = (builder.messages, builder.finish());
     Publish { format: head.format, properties: &head.properties, body: &[body], ..Publish::default() }.encode(&mut payload);
     assert!(bundle::entries(&Stored::decode(&payload).expect("it was just encoded")).eq(entries));
-    for (nth, message) in bundle::messages(payload.freeze(), 0) {
+    for (nth, message, _) in bundle::messages(payload.freeze(), 0, usize::MAX) {
         let content = Content::read(&message, None).expect("it is a publish payload");
         assert!(nth < messages && content.decoded_properties().is_some());
         content.body();

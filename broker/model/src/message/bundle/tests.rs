@@ -51,12 +51,12 @@ fn payload(entries: &[(Vec<u8>, &str)]) -> Bytes {
 }
 
 fn bodies(payload: Bytes, from: u32) -> Vec<(u32, String)> {
-    let body = |(nth, payload): (u32, Bytes)| {
+    let body = |(nth, payload, _): (u32, Bytes, usize)| {
         let message = Message::read(&payload).expect("a publish payload");
         assert_eq!(message.stored.routing_key, b"s");
         (nth, String::from_utf8_lossy(&message.body(&payload)).into_owned())
     };
-    messages(payload, from).map(body).collect()
+    messages(payload, from, usize::MAX).map(body).collect()
 }
 
 #[test]
@@ -105,7 +105,7 @@ proptest! {
             let at = 1 + at % (damaged.len() - 1);
             damaged[at] ^= with;
         }
-        for (_, message) in messages(damaged.into(), 0) {
+        for (_, message, _) in messages(damaged.into(), 0, usize::MAX) {
             prop_assert!(Stored::decode(&message).is_ok());
         }
     }

@@ -74,13 +74,15 @@ pub(super) fn stream(log: &mut dyn StreamLog, from: BrowseFrom) -> BrowsedPart {
             if offset <= from || span.len == 0 {
                 continue;
             }
-            for (nth, payload) in bundle::messages(span.payload(&payload), from.saturating_sub(first) as u32) {
+            for (nth, payload, cost) in
+                bundle::messages(span.payload(&payload), from.saturating_sub(first) as u32, usize::MAX)
+            {
                 let number = first + u64::from(nth);
                 if part.messages.len() == MESSAGES_MAX || bytes >= BYTES_MAX {
                     part.next = Some(number);
                     return part;
                 }
-                bytes += payload.len();
+                bytes += payload.len() + cost;
                 let (state, time_ms) = (MessageState::Ready, times.at(span.start));
                 part.messages.push(BrowsedMessage {
                     number,

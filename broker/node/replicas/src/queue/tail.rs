@@ -15,6 +15,8 @@ const SAMPLES_PER_SECOND: usize = 20;
 const SAMPLES_MAX: usize = 2 * SAMPLES_PER_SECOND;
 /// The size limit for a sampled message's body. Longer bodies are truncated.
 const BODY_BYTES_MAX: usize = 16 << 10;
+/// Larger sub-entries are not sampled: decompressing them would hold up the stream.
+const SUB_ENTRY_BYTES_MAX: usize = 256 << 10;
 
 /// A queue's message sampler for the console's live tail. Boxed, because most queues are never tailed.
 #[derive(Default)]
@@ -42,7 +44,9 @@ impl Tail {
             return;
         }
         let payloads = publishes(batches).map(|(offset, len)| batches.slice(offset as usize..(offset + len) as usize));
-        for (_, message) in payloads.flat_map(|payload| bundle::messages(payload, 0)).take(sampler.budget(now_ms)) {
+        for (_, message, _) in
+            payloads.flat_map(|payload| bundle::messages(payload, 0, SUB_ENTRY_BYTES_MAX)).take(sampler.budget(now_ms))
+        {
             sampler.push(&message, now_ms);
         }
     }

@@ -17,7 +17,7 @@ use super::{Awaits, Connection, NAME_LEN_MAX, Stop, code_of};
 use crate::codec::{Asked, Code, Entries, key};
 
 /// A bundle is sent when it has the size of a batch, or this many publishing ids. A subscription from `last` begins with a bundle.
-const IDS_MAX: usize = 512;
+const IDS_MAX: usize = 256;
 /// The estimated memory of a publisher, and of a bundle that is not confirmed, without their names and ids.
 const PUBLISHER_BYTES: usize = 512;
 const UNCONFIRMED_BYTES: usize = 128;
@@ -152,10 +152,12 @@ impl Connection {
             }
         }
         let size_max = self.session.limits().message_size_max;
+        // So no message in a sub-entry is too large either.
+        let plain_max = self.settings.sub_entry_bytes_max.min(size_max as usize);
         while let Some((publishing_id, entry)) = entries.next() {
             let too_large =
                 (entry.encoded.len() as u64 - 4 > size_max).then_some("a message is larger than amqp.message_size_max");
-            if let Some(reason) = too_large.or_else(|| entry.check(self.settings.sub_entry_bytes_max).err()) {
+            if let Some(reason) = too_large.or_else(|| entry.check(plain_max).err()) {
                 tracing::debug!(peer = %self.session.endpoints().peer, reason, "the rest of a Publish frame is refused");
                 let rest = [publishing_id].into_iter().chain(entries.map(|(id, _)| id));
                 self.send_outcomes(id, rest, Code::PreconditionFailed);
@@ -187,12 +189,17 @@ impl Connection {
     }
 
     pub(super) fn send_bundle(&mut self) {
-        let publishers = &mut self.publishers;
-        let Some(Bundle { entries, stored, sent, ids_len }) = publishers.open.take() else { return };
+        let Some(Bundle { entries, stored, sent, ids_len }) = self.publishers.open.take() else { return };
+        let (names_bytes, publishers) = (if stored.is_empty() { 0 } else { self.names_bytes() }, &mut self.publishers);
         let publisher =
             publishers.by_id.get_mut(&sent.publisher.0).expect("a bundle is sent before its publisher ends");
         publisher.listed.published += ids_len as u64;
-        let append = Append { messages: entries.messages, producer: publisher.listed.reference.clone(), ids: stored };
+        let append = Append {
+            messages: entries.messages,
+            producer: publisher.listed.reference.clone(),
+            ids: stored,
+            names_bytes,
+        };
         let (head, body) = entries.finish();
         let (exchange, routing_key, body) = ("".into(), publisher.stream.name.as_str().into(), vec![body].into());
         let bundle = Message { exchange, routing_key, head, body, is_mandatory: false, is_settled: false };

@@ -51,8 +51,13 @@ impl Queries {
 
 impl Connection {
     pub(super) fn call(&mut self, group: u64, request: Kind, expect: Expect) {
-        let request = StreamRequest { kind: Some(request) };
+        let request = StreamRequest { kind: Some(request), names_bytes: self.names_bytes() };
         self.session.call(self.channel, group, Call::Own(&mut |_| request.encode_to_vec(), None), expect);
+    }
+
+    /// A stream's share of the memory for producers' names, and again for offsets' names. They stay when their clients leave.
+    pub(super) fn names_bytes(&mut self) -> u64 {
+        (self.session.limits().topology_bytes_max / 2 / self.session.catalog().stream_count().max(1)) as u64
     }
 
     /// The frame has no response, so the client does not hear of a refusal.

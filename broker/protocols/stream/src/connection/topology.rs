@@ -54,7 +54,7 @@ impl Connection {
         (partitions, keys): (&[&str], &[&str]),
         settings: &[(&str, &str)],
     ) -> Result<(), Stop> {
-        if partitions.len() != keys.len() || partitions.len() > self.settings.partitions_max {
+        if partitions.len() != keys.len() || !(1..=self.settings.partitions_max).contains(&partitions.len()) {
             return Err(Code::PreconditionFailed.into());
         }
         let partitions =

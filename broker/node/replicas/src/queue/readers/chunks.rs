@@ -15,8 +15,8 @@ use super::{Cursor, DecodedEntry, Filter, MESSAGE_COST, Reader, Readers};
 /// Clients take a chunk's time for that of all its messages, so none of them is newer by more than this.
 const TIME_SPREAD_MS: u64 = 100;
 /// The most entries of a reader's first chunk. Each further chunk may have twice as many, as RabbitMQ's do under load. So a
-/// client that gives little credit gets few messages at first.
-const FIRST_ENTRIES_MAX: u64 = 64;
+/// client that gives little credit gets few messages at first. The last bundle is not cut: it is "the last chunk".
+const FIRST_ENTRIES_MAX: u16 = 64;
 /// Copying this many bytes into a chunk counts as reading one.
 const COPIES_PER_READ: usize = 8;
 
@@ -34,9 +34,9 @@ impl Chunk {
     /// Whether an entry with this offset and time can be added.
     #[inline]
     fn takes(&self, entry: &Entry<'_>, offset: u64, time_ms: u64, reader: &Reader) -> bool {
+        let doublings = if self.head.first < self.head.last { reader.next.saturating_sub(1) } else { u64::MAX };
         offset == self.head.end()
-            && u64::from(self.head.entries)
-                < (FIRST_ENTRIES_MAX << reader.next.saturating_sub(1).min(10)).min(u16::MAX.into())
+            && self.head.entries < FIRST_ENTRIES_MAX.saturating_mul(1 << doublings.min(10))
             && self.payload.len() - ChunkHead::LEN + entry.encoded.len() <= reader.chunk_bytes
             && time_ms.abs_diff(self.head.time_ms) <= TIME_SPREAD_MS
     }

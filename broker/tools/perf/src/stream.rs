@@ -5,7 +5,7 @@ use tokio::time::timeout;
 use warren_client::{Connection, Socket};
 use warren_proto::queue::stream_from::At;
 use warren_stream::client::{self, Chunk, Incoming};
-use warren_stream::codec::{Code, Writer, key};
+use warren_stream::codec::{Code, Reader, Writer, key};
 
 use crate::template::{Template, filler};
 use crate::{Error, Options, connection::connect, unexpected, uri::Uri};
@@ -29,8 +29,14 @@ pub(super) struct Client {
 impl Client {
     async fn open(uri: &Uri, options: &Options) -> Result<(Connection, Self), Error> {
         let (mut connection, mut client) = (connect(uri, options.stall()).await?, Self::default());
-        client::log_in(&mut connection.socket.output, &uri.user, &uri.password);
-        client.wait(&mut connection, key::TUNE).await?;
+        let mut frames = BytesMut::new();
+        client::log_in(&mut frames, &uri.user, &uri.password);
+        // RabbitMQ takes them only one by one.
+        for answer in [key::PEER_PROPERTIES, key::SASL_HANDSHAKE, key::TUNE] {
+            let len = 4 + Reader(&frames).u32()? as usize;
+            connection.socket.output.extend_from_slice(&frames.split_to(len));
+            client.wait(&mut connection, answer).await?;
+        }
         client::open(&mut connection.socket.output, FRAME_MAX, &uri.vhost);
         client.wait(&mut connection, key::OPEN).await?;
         Ok((connection, client))

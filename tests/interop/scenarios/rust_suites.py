@@ -18,7 +18,7 @@ from private_cluster import LEADERS_APART, Cluster, make_certificate, run
 LEFT_OUT = {
     "client": {
         "Warren's shovels do not speak AMQP 1.0": ["_dynamic_amqp10_shovel$"],
-        "Warren does not serve the stream protocol": ["_health_check_protocol_listener_succeeds$"],
+        "this suite's nodes have no port for the stream protocol": ["_health_check_protocol_listener_succeeds$"],
     },
     "admin": {
         "Warren's shovels do not speak AMQP 1.0": [r"^shovel_\w*tests::.*(amqp10|mixed_protocols)"],

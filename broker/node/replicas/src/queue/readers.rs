@@ -461,7 +461,7 @@ impl Readers {
             if !self.decoded.iter().rev().any(|decoded| decoded.index == cursor.index) && !log.fetch(cursor.index) {
                 return Poll::Pending;
             }
-            let Some(decoded) = self.decode(cursor.index, log) else {
+            let Some(decoded) = self.decode(cursor.index, reader, log) else {
                 // The replica repairs its log, and the reader resumes with the next leader.
                 return Poll::Ready(false);
             };
@@ -532,7 +532,7 @@ impl Readers {
         cost
     }
 
-    fn decode(&mut self, index: u64, log: &mut impl StreamLog) -> Option<Arc<DecodedEntry>> {
+    fn decode(&mut self, index: u64, reader: &Reader, log: &mut impl StreamLog) -> Option<Arc<DecodedEntry>> {
         if let Some(at) = self.decoded.iter().rposition(|decoded| decoded.index == index) {
             let decoded = self.decoded.remove(at)?;
             self.decoded.push_back(decoded.clone());
@@ -541,7 +541,8 @@ impl Readers {
         let (time_ms, payload) = log.entry(index)?;
         let spans = log.stream().message_spans(index, &payload);
         let decoded = Arc::new(DecodedEntry { index, time_ms, payload, spans });
-        self.read += decoded.cost();
+        // For chunks, nothing looks into the messages, and what is copied counts by itself.
+        self.read += decoded.cost() / if reader.chunk_bytes > 0 { 2 } else { 1 };
         self.decoded.push_back(decoded.clone());
         let mut bytes: usize = self.decoded.iter().map(|decoded| decoded.cost()).sum();
         while bytes > DECODED_BYTES_MAX

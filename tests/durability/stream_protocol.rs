@@ -215,6 +215,13 @@ fn alarms_drains_and_permissions_hold_as_for_other_clients() {
     subscriber.read(0..sent);
     await_rows(&cluster, "list_stream_publishers reference messages_confirmed", &format!("producer {sent}"));
 
+    for node in 0..NODES {
+        let named =
+            connect(&cluster, node).call(key::METADATA, Code::Ok, |request| request.list([STREAM], Writer::str));
+        let first = &mut Reader(&named[6..]);
+        let leader = format!("{}:{}", first.str().expect("a host"), first.u32().expect("a port"));
+        assert_eq!(leader, cluster.stream_address(node), "a local client is not sent elsewhere");
+    }
     let mut brokers =
         || Reader(&publisher.call(key::METADATA, Code::Ok, |request| request.list([STREAM], Writer::str))).u32().ok();
     assert_eq!(brokers(), Some(3));

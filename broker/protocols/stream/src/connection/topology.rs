@@ -117,14 +117,20 @@ impl Connection {
         }
         let (catalog, is_encrypted) = (self.session.catalog(), usize::from(self.session.greeting().is_encrypted));
         let (settings, mut brokers) = (Arc::clone(&self.settings), Vec::new());
+        let (own, is_local) =
+            (&settings.advertised[is_encrypted], self.session.endpoints().peer.ip().to_canonical().is_loopback());
         let streams = Vec::from_iter(names.iter().zip(checks).map(|(name, check)| {
             let stream = catalog.queue(self.session.vhost(), name).filter(|queue| queue.kind == Kind::Stream);
             let (Some(stream), Ok(())) = (stream, check) else {
                 return (name, if check.is_ok() { Code::NoStream } else { Code::AccessRefused }, NO_BROKER, Vec::new());
             };
             let mut addresses = addresses(&catalog, stream, LISTENERS[is_encrypted]);
-            // This node serves the stream as well as any other.
-            addresses.extend(addresses.is_empty().then_some(&settings.advertised[is_encrypted]));
+            // This node serves the stream as well as any other. A client on its machine gains nothing by going elsewhere, and
+            // the Java client, if it is given only `localhost`, waits until that is named as the leader.
+            if addresses.is_empty() || is_local {
+                addresses.retain(|address| *address != own);
+                addresses.insert(0, own);
+            }
             let mut references = addresses.into_iter().map(|address| {
                 let known = brokers.iter().position(|known| *known == address);
                 brokers.extend(known.is_none().then_some(address));

@@ -32,7 +32,12 @@ LEFT_OUT = {
 # The same for tests that apply only to a single node.
 LEFT_OUT_OF_CLUSTER = {
     "go": {"it expects a stream without replicas": ["should check stream existence and metadata"]},
-    "node": {"it expects the advertised host in the leader's node name": ["the publisher should be connected to the leader"]},
+    "node": {
+        "it expects the advertised host in the leader's node name": [
+            "the publisher should be connected to the leader",
+            "when we create a publisher, the connection should be done on the leader",
+        ]
+    },
 }
 
 

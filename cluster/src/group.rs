@@ -255,6 +255,11 @@ impl<M: Machine> GroupCore<M> {
         }
     }
 
+    /// On a leader: tells the followers now what is committed, rather than with the next append or heartbeat.
+    pub fn announce_commit(&mut self) {
+        self.raw.ping();
+    }
+
     /// The leader of the current term, if known.
     pub fn leader(&self) -> Option<NodeId> {
         match self.raw.raft.leader_id {

@@ -54,6 +54,13 @@ impl SessionId {
 }
 
 impl queue::Resync {
+    /// Takes out the request to the replica on the session's own node, if there is one.
+    pub fn take_local(&mut self) -> Option<Self> {
+        let Self { node, incarnation, id, number, .. } = *self;
+        let local = std::mem::take(&mut self.local);
+        (!local.is_empty()).then(|| Self { node, incarnation, id, number, local, ..Self::default() })
+    }
+
     /// The session that asks for the resync.
     pub fn session(&self) -> SessionId {
         SessionId { node: self.node, incarnation: self.incarnation, id: self.id }

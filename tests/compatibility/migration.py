@@ -378,12 +378,14 @@ def kinds(source, undo, _):
     channel.connection.close()
     migrate("switch", "--follow", "late", "--follow", "late log", "--follow", "timer")
     channel = channel_at(ADDRESSES[0], old)
+    # First, because its time runs from the switch on.
+    expect("the messages of expiring", sorted(take_all(channel, "expiring")), sorted(bodies))
     for body in bodies:
         channel.basic_publish("shards", body, body)
     for shard in map(take_all, [channel] * 12, ["shard%d" % number for number in range(12)]):
         expect("a shard's keys before and after", shard[: len(shard) // 2], shard[len(shard) // 2 :])
     channel.basic_qos(prefetch_count=100)
-    for queue in ("expiring", "log", "late log", "late", "shovelled", "due"):
+    for queue in ("log", "late log", "late", "shovelled", "due"):
         deliveries = channel.consume(queue, inactivity_timeout=60, arguments={"x-stream-offset": "first"} if "log" in queue else None)
         expect("the messages of " + queue, sorted(next(deliveries)[2] or b"" for _ in bodies), sorted(bodies))
         channel.cancel()

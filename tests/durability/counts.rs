@@ -47,14 +47,22 @@ fn totals(messages: impl Into<Value>, by_replica: u64, not_counted: u64) -> Valu
     })
 }
 
+/// The body of a response of the HTTP API. Null if it has none.
+pub(crate) fn get(cluster: &Cluster, node: usize, path: &str) -> Value {
+    let answer = ask(&cluster.tls_address(node), &format!("GET /api/{path}"), GUEST, "");
+    serde_json::from_str(answer.lines().last().unwrap_or_default()).unwrap_or_default()
+}
+
 /// Waits until a response has these values, by their JSON pointers. Null stands for an absent field too.
 #[track_caller]
 pub(crate) fn await_fields(cluster: &Cluster, node: usize, path: &str, expected: &Value) {
     await_some(&format!("{path} has {expected}"), PATIENCE, || {
-        let answer = ask(&cluster.tls_address(node), &format!("GET /api/{path}"), GUEST, "");
-        let body: Value = serde_json::from_str(answer.lines().last().unwrap_or_default()).unwrap_or_default();
+        let body = get(cluster, node, path);
         let mut fields = expected.as_object().into_iter().flatten();
-        fields.all(|(at, value)| body.pointer(at).unwrap_or(&Value::Null) == value).then_some(()).ok_or(answer)
+        fields
+            .all(|(at, value)| body.pointer(at).unwrap_or(&Value::Null) == value)
+            .then_some(())
+            .ok_or_else(|| body.to_string())
     });
 }
 

@@ -5,6 +5,7 @@ use warren_tests::amqp::wire::Table;
 use warren_tests::cluster::{Cluster, NODES, PATIENCE, await_some};
 use warren_tests::stream::{At, Client, Code, Incoming, Reader, Writer, client, key};
 
+use crate::counts::{get, spawn};
 use crate::stomp::{await_rows, ctl};
 
 const STREAM: &str = "log";
@@ -16,7 +17,8 @@ fn start() -> Cluster {
     let mut cluster = Cluster::prepare(&[]);
     (0..NODES)
         .for_each(|node| cluster.configure(node, "stream", &format!("listen = [{:?}]", cluster.stream_address(node))));
-    cluster.start_all();
+    (0..NODES).for_each(|node| spawn(&mut cluster, node));
+    cluster.await_healthy();
     connect(&cluster, 0).create(STREAM);
     cluster
 }
@@ -80,6 +82,30 @@ fn a_long_stream_has_each_message_once_although_its_leader_is_killed() {
     assert_eq!(publisher.query(key::QUERY_OFFSET, "reader", STREAM), half);
     publisher.publish(count - 1_000..count + 1);
     assert_eq!(reader(&cluster, 1, At::Offset(half)).read(half..count + 1), count + 1);
+    cluster.finish();
+}
+
+#[test]
+fn a_follower_reads_the_backlog_for_its_own_node() {
+    const BACKLOG: u64 = 100_000;
+    let cluster = start();
+    cluster.lead(0, STREAM, 0);
+    let mut publisher = producer(&cluster, 0);
+    publisher.publish(0..BACKLOG);
+    cluster.ctl(1, &["set_log_level", "debug"]).expect("the node runs");
+    // A follower that is behind, or silent for a second, leaves the reader to the leader.
+    let mut subscriber = await_some("the follower reads to its end", PATIENCE, || {
+        let mut subscriber = reader(&cluster, 1, FIRST);
+        assert_eq!(subscriber.read(0..BACKLOG), BACKLOG);
+        let is_at_end = |line: &str| line.contains("a local reader goes on") && line.contains(&BACKLOG.to_string());
+        cluster.log(1).lines().any(is_at_end).then_some(subscriber).ok_or_else(|| cluster.tail(1))
+    });
+    publisher.publish(BACKLOG..BACKLOG + 1);
+    assert_eq!(subscriber.read(BACKLOG..BACKLOG + 1), BACKLOG + 1);
+    await_some("the leader counts what the follower has delivered", PATIENCE, || {
+        let queue = get(&cluster, 0, &format!("queues/%2F/{STREAM}"));
+        (queue["message_stats"]["deliver"].as_u64() > Some(BACKLOG)).then_some(()).ok_or_else(|| queue.to_string())
+    });
     cluster.finish();
 }
 

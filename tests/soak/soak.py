@@ -23,7 +23,9 @@ from pathlib import Path
 
 SECONDS = int(os.environ.get("SOAK_S", 7200))
 CLUSTER, DIRECTORY = os.environ["WARREN_TEST_NODES"], Path(os.environ["WARREN_CLUSTER_DIR"])
-AMQP, MQTT, STOMP, HTTP = (os.environ[f"WARREN_TEST_{name}"].split(",") for name in ("AMQP", "MQTT", "STOMP", "HTTP"))
+AMQP, MQTT, STOMP, STREAM, HTTP = (
+    os.environ[f"WARREN_TEST_{name}"].split(",") for name in ("AMQP", "MQTT", "STOMP", "STREAM", "HTTP")
+)
 PERF = [os.environ["WARREN_BIN"] + "/warren", "perf", "--quiet", "--delete"]
 
 CHECKED = {
@@ -40,6 +42,7 @@ PASSING = {
     "fanout": "--fanout --queues 30 --size 8192 --rate 20 --seconds 2",
     "dead-letters": "--dead-letters --rate 500 --seconds 2",
     "stream": "--queue-type stream --rate 500 --seconds 2",
+    "stream-protocol": "--queue-type stream --queues 3 --publishers 3 --consumers 3 --rate 2000 --seconds 2",
     "backlog": "--publish-only --messages 20000",
     "calls": "--calls --seconds 1",
     "amqp10-links": "--protocol amqp10 --queues 10 --rate 500 --seconds 2",
@@ -66,8 +69,8 @@ is_over = threading.Event()
 def perf(name, options, nodes=slice(None)):
     scheme, addresses = ("mqtt", MQTT) if "--protocol mqtt" in options else ("amqp", AMQP)
     uris = [f"--uri={scheme}://guest:guest@{address}" for address in addresses[nodes]]
-    if name == "stomp":
-        uris += [f"--stomp-port={address.rpartition(':')[2]}" for address in STOMP[nodes]]
+    option, others = {"stomp": ("--stomp-port", STOMP), "stream-protocol": ("--stream-port", STREAM)}.get(name, ("", []))
+    uris += [f"{option}={address.rpartition(':')[2]}" for address in others[nodes]]
     return [*PERF, *uris, "--queue-prefix", name, *options.split()]
 
 

@@ -260,6 +260,8 @@ pub struct QueueClient {
     resyncs: u64,
     /// Whether the queue is known to be a stream. Then settlements only give credit.
     is_stream: bool,
+    /// For the next [`queue::Resync::delivered_locally`].
+    delivered_locally: u64,
     /// Whether refusals were received that the client has not acknowledged to the queue yet.
     refusals_received: bool,
     /// The early deliveries that were accepted since the last command.
@@ -554,7 +556,11 @@ impl QueueClient {
     /// Whether [`QueueClient::tick`] must be called regularly.
     #[inline]
     pub fn needs_tick(&self) -> bool {
-        self.needs_resync || self.pending_resync.is_some() || !self.unapplied.is_empty() || self.has_requests()
+        self.needs_resync
+            || self.pending_resync.is_some()
+            || !self.unapplied.is_empty()
+            || self.has_requests()
+            || self.awaits_local_replica()
     }
 
     /// Reports publishes and requests that were not answered within `timeout_ms`. If the queue has made no progress
@@ -583,6 +589,7 @@ impl QueueClient {
             !is_late
         });
         self.time_out_allowances(now_ms, timeout_ms, out);
+        self.time_out_local_reads(now_ms);
         self.drop_applied();
         let since_ms = self.progress_ms.max(self.rewound_ms);
         if self.unapplied.front().is_some_and(|batch| now_ms >= since_ms.max(batch.sealed_ms) + self.silence_ms()) {

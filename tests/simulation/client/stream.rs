@@ -124,8 +124,6 @@ impl Client {
                 request.str(SUPER_STREAM).list(["idle", STREAM], Writer::str).list(["0", "1"], Writer::str).u32(0);
             }
             key::CREATE_SUPER_STREAM if is(Code::Ok) || is(Code::StreamExists) => self.begin_stream(now_ms, random),
-            // A new leader of the metadata may not have applied the cluster's format version yet.
-            key::CREATE_SUPER_STREAM if is(Code::PreconditionFailed) => return Ok(false),
             key::QUERY_SEQUENCE => {
                 let confirmed =
                     self.lasting.entries.iter().filter(|(.., is_confirmed)| *is_confirmed).map(|(id, ..)| *id).max();

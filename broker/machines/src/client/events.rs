@@ -71,6 +71,7 @@ impl QueueClient {
                 }
                 Some(Reply::Overdue(late)) => overdue.entry(late.consumer).or_default().push(late.message),
                 Some(Reply::ReaderPassed(passed)) => self.reader_passed(passed),
+                Some(Reply::LocalReadEnded(ended)) => self.local_read_ended(ended.consumer),
                 Some(Reply::DeliveriesLost(lost)) => self.skip_lost(lost, now_ms),
                 Some(Reply::ConsumerTimedOut(timed_out)) => self.consumer_timed_out(events, timed_out.consumer, out),
                 _ => {}
@@ -159,7 +160,7 @@ impl QueueClient {
             }
             let is_next = consumer_state.credit.allows(delivery) && delivery.delivery_id == consumer_state.next;
             let follows = match &mut consumer_state.reader {
-                Some(reader) => is_next && reader.accept(delivery),
+                Some(reader) => is_next && reader.accept(delivery, &mut self.delivered_locally),
                 None => is_next,
             };
             if !follows || consumer_state.attached.is_none() {

@@ -88,7 +88,7 @@ impl QueueClient {
             _ => now_ms,
         };
         self.pending_resync = Some(PendingResync { number: self.resyncs, since_ms, is_resync });
-        queue::Resync {
+        let mut request = queue::Resync {
             node: self.session.node,
             incarnation: self.session.incarnation,
             id: self.session.id,
@@ -96,7 +96,10 @@ impl QueueClient {
             number: self.resyncs,
             bytes_max: RESYNC_BYTES_MAX,
             first_get: self.requests.front().map_or(self.next_seq, |request| request.seq),
-        }
+            ..queue::Resync::default()
+        };
+        self.separate_local(&mut request);
+        request
     }
 
     /// Handles the answer to a resync request or to stream credit.

@@ -3,13 +3,16 @@
 //! The position advances with every accepted delivery. The credit grows when the client settles a message and when a
 //! message is written to the socket. The session sends position and credit to the leader outside its numbered batches,
 //! and repeats them until the leader has answered.
+//!
+//! If the session's node has a follower of the stream, a reader begins there, so that its backlog need not cross the network.
+//! It goes to the leader, for good, when that replica says so or is silent. The leader gets and answers all requests anyway.
 
 use std::collections::VecDeque;
 
 use warren_proto::queue;
 use warren_proto::record::{ChunkHead, Delivery};
 
-use super::{Consumer, PendingResync, QueueClient};
+use super::{Consumer, PendingResync, QueueClient, SILENCE_MS};
 
 /// How many bytes leaders may send ahead of what was written to the client's socket, for all readers of a connection.
 /// Each reader may exceed its share by one message.
@@ -44,17 +47,29 @@ impl Share {
     }
 }
 
+/// The replica that reads for a reader.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Source {
+    Undecided,
+    /// The one on this node, and since when it has had credit and sent nothing.
+    Local {
+        silent_since_ms: Option<u64>,
+    },
+    Leader,
+}
+
 /// The position and the credit of one reader.
 #[derive(Debug)]
 pub(super) struct StreamReader {
+    source: Source,
     /// The reader's position: the next message that it accepts has at least this stream offset.
     position: u64,
     prefetch: u64,
     has_chunks: bool,
     /// Link credit, which takes the place of the prefetch limit and the settlements.
     link: Option<queue::Grant>,
-    /// Whether the leader was not sent `link` yet.
-    has_new_link_credit: bool,
+    /// Whether the leader was not sent `link` yet, or the reader's position.
+    has_news: bool,
     /// The number of accepted deliveries, and their total size in bytes.
     accepted: u64,
     bytes: u64,
@@ -75,11 +90,12 @@ impl StreamReader {
     pub(super) fn new(position: u64, consumer: &Consumer) -> Self {
         let is_link = consumer.credit.is_link;
         Self {
+            source: Source::Undecided,
             position,
             prefetch: if is_link { WINDOW_MAX } else { u64::from(consumer.prefetch).max(1) },
             has_chunks: consumer.has_chunks,
             link: is_link.then(queue::Grant::default),
-            has_new_link_credit: false,
+            has_news: false,
             accepted: 0,
             bytes: 0,
             unwritten: VecDeque::new(),
@@ -92,8 +108,12 @@ impl StreamReader {
     }
 
     pub(super) fn set_link_credit(&mut self, grant: queue::Grant) {
-        (self.link, self.has_new_link_credit) = (Some(grant), true);
+        (self.link, self.has_news) = (Some(grant), true);
         self.granted = self.granted.min(grant.upto);
+        // Only the leader knows whether credit is drained, and how many messages are left.
+        if grant.echo > 0 {
+            self.source = Source::Leader;
+        }
     }
 
     /// Whether this message was accepted before. The delivery's number cannot tell: if a leader is asked twice from the
@@ -111,11 +131,15 @@ impl StreamReader {
     }
 
     /// Accepts a delivery if no message is missing before it, and none of its messages was accepted before: two leaders may
-    /// cut their chunks differently. Returns whether it was accepted. The caller has checked its number.
-    pub(super) fn accept(&mut self, delivery: &Delivery) -> bool {
+    /// cut their chunks differently. Returns whether it was accepted. The caller has checked its number. Adds the messages
+    /// from this node's replica to `delivered_locally`.
+    pub(super) fn accept(&mut self, delivery: &Delivery, delivered_locally: &mut u64) -> bool {
         let follows = (delivery.get_seq..=delivery.seq).contains(&self.position);
         if follows {
-            self.position = self.end_of(delivery);
+            self.passed(self.end_of(delivery));
+            if self.is_local() {
+                *delivered_locally += self.position.saturating_sub(delivery.seq);
+            }
             self.accepted += 1;
             let len = delivery.payload.len();
             self.bytes += len as u64;
@@ -126,8 +150,27 @@ impl StreamReader {
     }
 
     /// Advances the position to `offset`, because no earlier message is left for this reader.
+    #[inline]
     fn passed(&mut self, offset: u64) {
         self.position = self.position.max(offset);
+        if let Source::Local { silent_since_ms } = &mut self.source {
+            *silent_since_ms = None;
+        }
+    }
+
+    #[inline]
+    fn is_local(&self) -> bool {
+        matches!(self.source, Source::Local { .. })
+    }
+
+    /// Whether this node's replica has credit. It has messages too, until it says that it has none.
+    fn awaits_local(&self) -> bool {
+        self.is_local() && self.granted > self.accepted && self.granted_bytes > self.bytes
+    }
+
+    fn go_to_leader(&mut self) {
+        self.has_news |= self.is_local();
+        self.source = Source::Leader;
     }
 
     #[inline]
@@ -161,13 +204,11 @@ impl StreamReader {
         let left_bytes = self.granted_bytes > self.bytes;
         let much = more >= self.prefetch.min(share.messages) / 4 || !left;
         let much_bytes = more_bytes >= share.bytes / 4 || !left_bytes;
-        self.has_new_link_credit
-            || (more > 0 && much && (left_bytes || more_bytes > 0))
-            || (more_bytes > 0 && much_bytes && left)
+        self.has_news || (more > 0 && much && (left_bytes || more_bytes > 0)) || (more_bytes > 0 && much_bytes && left)
     }
 
     fn grant(&mut self, consumer: u32, next: u64, share: Share) -> queue::ResyncConsumer {
-        self.has_new_link_credit = false;
+        self.has_news = false;
         self.granted = self.delivery_max(share);
         self.granted_bytes = self.bytes_max(share);
         queue::ResyncConsumer {
@@ -206,6 +247,57 @@ impl QueueClient {
 
     fn reader(&mut self, consumer: u32) -> Option<&mut StreamReader> {
         self.consumers.get_mut(&consumer)?.reader.as_mut()
+    }
+
+    fn all_readers(&mut self) -> impl Iterator<Item = &mut StreamReader> {
+        self.consumers.values_mut().filter_map(|consumer_state| consumer_state.reader.as_mut())
+    }
+
+    /// Decides where new readers begin. `has_follower` says whether this node has a replica that does not lead.
+    #[inline]
+    pub fn place_readers(&mut self, mut has_follower: impl FnMut() -> bool) {
+        if self.is_stream {
+            for reader in self.all_readers().filter(|reader| reader.source == Source::Undecided) {
+                reader.source = if has_follower() { Source::Local { silent_since_ms: None } } else { Source::Leader };
+            }
+        }
+    }
+
+    /// Moves the positions and the credit of the readers on this node's replica into [`queue::Resync::local`].
+    pub(super) fn separate_local(&mut self, request: &mut queue::Resync) {
+        request.delivered_locally = std::mem::take(&mut self.delivered_locally);
+        for asked in &mut request.consumers {
+            if self.reader(asked.consumer).is_some_and(|reader| reader.is_local()) {
+                request.local.push(*asked);
+                request.awaits_commit |= asked.next == 1;
+                asked.offset = None;
+            }
+        }
+    }
+
+    pub(super) fn local_read_ended(&mut self, consumer: u32) {
+        self.reader(consumer).into_iter().for_each(StreamReader::go_to_leader);
+    }
+
+    #[inline]
+    pub(super) fn awaits_local_replica(&self) -> bool {
+        self.is_stream
+            && self.consumers.values().filter_map(|state| state.reader.as_ref()).any(StreamReader::awaits_local)
+    }
+
+    /// Gives up on this node's replica where it is silent. It may have stopped, lost a request, or fallen behind its leader.
+    pub(super) fn time_out_local_reads(&mut self, now_ms: u64) {
+        // Skipped deliveries are the client's fault.
+        let is_behind = self.is_behind;
+        for reader in self.all_readers() {
+            let awaits = reader.awaits_local() && !is_behind;
+            if let Source::Local { silent_since_ms } = &mut reader.source {
+                *silent_since_ms = awaits.then(|| silent_since_ms.unwrap_or(now_ms));
+                if silent_since_ms.is_some_and(|since_ms| now_ms >= since_ms + SILENCE_MS) {
+                    reader.go_to_leader();
+                }
+            }
+        }
     }
 
     /// Advances a reader past messages that its filter does not match, as the leader has reported. The report is valid
@@ -257,10 +349,6 @@ impl QueueClient {
 
     /// Records that the leader has confirmed all credit.
     pub(super) fn credit_confirmed(&mut self) {
-        for consumer_state in self.consumers.values_mut() {
-            if let Some(reader) = &mut consumer_state.reader {
-                reader.is_unconfirmed = false;
-            }
-        }
+        self.all_readers().for_each(|reader| reader.is_unconfirmed = false);
     }
 }

@@ -30,10 +30,10 @@ pub(super) fn apply(catalog: &mut Catalog, meta: &Meta, payload: &[u8], out: &mu
             _ => 1,
         };
         let outcome = if catalog.requests.first_time(request) {
+            // The entry's own version can be lower: a leader with a slow disk applies a switch later than its followers do.
+            let agreed = meta.version.max(catalog.version());
             let outcome = match change {
-                Ok(change) if change.since() > meta.version => {
-                    Err(Refusal::NotYet { since: change.since(), agreed: meta.version })
-                }
+                Ok(change) if change.since() > agreed => Err(Refusal::NotYet { since: change.since(), agreed }),
                 Ok(_) if used > IDS_MAX => Err(Refusal::Malformed("too many commands in one entry")),
                 Ok(mut change) => {
                     nodes::omit_forgotten(catalog, &mut change);

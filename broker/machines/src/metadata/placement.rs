@@ -6,6 +6,7 @@ use warren_proto::NodeId;
 
 use super::arguments::{Kind, LeaderLocator};
 use super::change::DeclareQueue;
+use super::nodes::recovery_epoch_of;
 use super::objects::{Placement, Queue};
 use super::view::Catalog;
 
@@ -19,7 +20,7 @@ pub fn place(catalog: &Catalog, local: NodeId, live: &[NodeId], members: &[NodeI
     let known = catalog.nodes().filter(|(_, node)| node.process.incarnation > 0).map(|(node, _)| node);
     let told = live.iter().chain(members).copied();
     let mut nodes: BTreeSet<NodeId> = known.chain(told).chain([local]).collect();
-    nodes.retain(|node| !catalog.is_gone(*node));
+    nodes.retain(|node| catalog.may_come_up(*node));
     let nodes = Vec::from_iter(nodes);
     let choose = |zone_max| {
         let mut chosen = Vec::new();
@@ -40,6 +41,12 @@ pub fn place(catalog: &Catalog, local: NodeId, live: &[NodeId], members: &[NodeI
 }
 
 impl Catalog {
+    /// Whether a replica on this node can ever start. A forced recovery also abandons the founders that had not registered
+    /// in the survivors' metadata, although it cannot forget them.
+    fn may_come_up(&self, node: NodeId) -> bool {
+        self.node(node).is_some() || !(self.is_gone(node) || recovery_epoch_of(self.cluster_id()) > 0)
+    }
+
     /// The node's zone, if it has named one.
     pub fn zone(&self, node: NodeId) -> Option<&str> {
         self.node(node).map(|known| known.zone.as_str()).filter(|zone| !zone.is_empty())
@@ -139,7 +146,7 @@ impl BulkPlacer {
         // A new cluster imports its definitions before all founders have registered. Those founders still get their
         // share of leaders, but only of queues with three or more replicas, which can elect another leader in the
         // meantime.
-        let is_starting = |node: &NodeId| size >= 3 && catalog.node(*node).is_none() && !catalog.is_gone(*node);
+        let is_starting = |node: &NodeId| size >= 3 && catalog.node(*node).is_none() && catalog.may_come_up(*node);
         let leader = serving
             .map(|(id, _)| id)
             .chain(members.iter().copied().filter(is_starting))

@@ -206,6 +206,19 @@ impl Unpacker {
         Self { entries: located.collect(), cost: payload.len(), payload, unpacked: None, plain_bytes_max: usize::MAX }
     }
 
+    /// The size that the compressed sub-entry with the `nth` message claims to have without its compression; otherwise 0.
+    pub fn plain_bytes_around(&self, nth: u32) -> usize {
+        let at = self.entries.partition_point(|(before, ..)| *before <= nth).checked_sub(1);
+        let entry = at.and_then(|at| Entry::take(&mut &self.payload[self.entries[at].1.clone()]));
+        let compressed = entry.and_then(|entry| entry.sub_entry()).filter(|(compression, _)| *compression > 0);
+        compressed.map_or(0, |(_, plain_len)| plain_len)
+    }
+
+    /// The same for the sub-entry whose messages it keeps.
+    pub fn plain_bytes(&self) -> usize {
+        self.unpacked.as_ref().map_or(0, |(at, _)| self.plain_bytes_around(self.entries[*at].0))
+    }
+
     /// The publish payload and the filter value of the bundle's `nth` message, counted from 0. If that does not exist, the
     /// error has the next number that may.
     pub fn message(&mut self, nth: u32) -> Result<(Bytes, &[u8]), u32> {

@@ -26,7 +26,8 @@ pub enum Budget {
     Output,
     /// Channels, consumers, unsettled deliveries and cached routes.
     Channels,
-    /// The copies of their indexes that leaders need for early deliveries.
+    /// What only makes deliveries faster: the copies of their indexes that leaders need for early deliveries, and the large
+    /// sub-entries that streams have decompressed.
     Previews,
     /// The messages that transient queues have not paged out.
     Transient,

@@ -160,6 +160,15 @@ fn the_cluster_id_counts_forced_recoveries() {
 }
 
 #[test]
+fn after_a_forced_recovery_no_queue_waits_for_a_founder_that_had_not_registered() {
+    let mut node = cluster(2);
+    assert_eq!(place(node.catalog(), 1, &[1], &[1, 2, 3, 4], 4), [1, 2, 3, 4]);
+    let (cluster_id, _) = recovered_cluster_id(node.catalog().cluster_id(), 1);
+    node.apply(&Change::ForceRecovery { survivors: vec![1], until: 99, cluster_id });
+    assert_eq!(place(node.catalog(), 1, &[1, 3], &[1, 2, 3, 4], 4), [1]);
+}
+
+#[test]
 fn forced_recovery_keeps_the_queues_that_have_a_surviving_replica() {
     let mut node = cluster(5);
     for replicas in [&[1, 4, 5][..], &[1, 2, 3], &[2, 3, 4], &[4], &[1], &[4, 5]] {

@@ -49,12 +49,14 @@ fn a_retry_gets_the_first_reply_although_the_state_has_changed() {
 
 #[test]
 fn a_request_that_was_refused_before_an_upgrade_is_not_performed_after_it() {
-    let mut node = Node::bootstrapped();
+    let mut node = Node::bootstrapped_with(version::FIRST);
     node.index += 1;
-    let before = Meta { index: node.index, version: version::FIRST - 1, ..Meta::default() };
-    node.machine.apply(&before, &add_user().encode(request(1)), &mut Vec::new());
-    assert!(matches!(reply(&mut node, 1, &add_user()), Some(Err(_))));
-    assert!(node.catalog().user("u").is_none());
+    let before = Meta { index: node.index, version: version::FIRST, ..Meta::default() };
+    let change = Change::All(vec![Change::DeclareQueue(declare("q"))]);
+    node.machine.apply(&before, &change.encode(request(1)), &mut Vec::new());
+    node.apply(&Change::RaiseVersion { version: version::STREAM_PROTOCOL });
+    assert!(matches!(reply(&mut node, 1, &change), Some(Err(_))));
+    assert!(node.catalog().queue("/", "q").is_none());
 }
 
 #[test]

@@ -96,19 +96,20 @@ fn a_version_can_be_raised_once_every_node_supports_it() {
 }
 
 #[test]
-fn changes_that_older_nodes_do_not_know_are_refused() {
-    let mut node = Node::bootstrapped();
-    let change = declare("q");
-    let payload = Change::DeclareQueue(change).encode(Request::default());
-    let mut effects = Vec::new();
-    let before = Meta { index: 100, version: version::FIRST - 1, ..Meta::default() };
-    node.machine.apply(&before, &payload, &mut effects);
+fn changes_that_older_nodes_do_not_know_are_refused_until_the_switch_is_in_the_log() {
+    let mut node = of_the_first_release();
+    let payload = Change::All(vec![Change::DeclareQueue(declare("q"))]).encode(Request::default());
+    let (mut effects, old) = (Vec::new(), Meta { index: 100, version: version::FIRST, ..Meta::default() });
+    node.machine.apply(&old, &payload, &mut effects);
     assert!(
         matches!(
             effects.as_slice(),
-            [Effect::Answer { outcome: Outcome::Refused(Refusal::NotYet { since: 1, agreed: 0 }), .. }]
+            [Effect::Answer { outcome: Outcome::Refused(Refusal::NotYet { since: 2, agreed: 1 }), .. }]
         ),
         "{effects:?}"
     );
     assert!(node.catalog().queue("/", "q").is_none());
+    node.apply(&Change::RaiseVersion { version: version::STREAM_PROTOCOL });
+    node.machine.apply(&Meta { index: 101, ..old }, &payload, &mut effects);
+    assert!(node.catalog().queue("/", "q").is_some());
 }

@@ -189,8 +189,6 @@ impl World {
                 consumers.iter_mut().for_each(|(_, id)| *id = id.saturating_sub(*next));
                 consumers.push((77, 0));
                 let request = queue::Resync {
-                    bytes_max: 0,
-                    first_get: 0,
                     node: session.node,
                     incarnation: session.incarnation,
                     id: session.id,
@@ -202,7 +200,7 @@ impl World {
                             ..queue::ResyncConsumer::default()
                         })
                         .collect(),
-                    number: 0,
+                    ..queue::Resync::default()
                 };
                 let mut effects = Vec::new();
                 self.machine.resync(&request, &mut effects);

@@ -257,7 +257,7 @@ impl World {
                 let SessionId { node, incarnation, id } = session(who);
                 let consumers = consumers.iter().map(consumer).collect();
                 self.machine.resync(
-                    &queue::Resync { bytes_max: 0, first_get: 0, node, incarnation, id, consumers, number: 7 },
+                    &queue::Resync { node, incarnation, id, consumers, number: 7, ..queue::Resync::default() },
                     &mut self.effects,
                 );
             }

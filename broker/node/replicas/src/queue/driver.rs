@@ -1,4 +1,4 @@
-//! What the leader of one kind of machine does besides applying it.
+//! What a replica of one kind of machine does besides applying it. Nearly all of that is the leader's work.
 
 use std::ops::Range;
 
@@ -11,7 +11,7 @@ use super::readers::StreamLog;
 use super::replica::QueueReplica;
 
 /// A leader's work for its machine. A replica gets a new driver whenever its term or its role changes, unless it becomes the
-/// leader. `now_ms` is the node's clock.
+/// leader or stays a follower. `now_ms` is the node's clock.
 #[allow(unused_variables, reason = "the defaults do nothing")]
 pub trait Driver: Send {
     /// The replica has become the leader.
@@ -42,6 +42,14 @@ pub trait Driver: Send {
     /// A session asks for what it has missed.
     fn on_resync(&mut self, request: &Resync, machine: &dyn MessageMachine) {}
 
+    /// A session of this node asks for [`Resync::local`]. The replica need not lead.
+    fn read_locally(&mut self, request: &Resync, now_ms: u64) {}
+
+    /// Whether it has had such a request. Then it works on a follower too.
+    fn is_local(&self) -> bool {
+        false
+    }
+
     /// Precedes the proposal that these entries, and the holes of others, are lost.
     fn count_losses(
         &self,
@@ -65,7 +73,7 @@ pub trait Driver: Send {
     /// The queue is idle.
     fn release_memory(&mut self) {}
 
-    /// Whether a leader that falls dormant has to keep it.
+    /// Whether a replica that falls dormant has to keep it.
     fn has_state(&self) -> bool {
         false
     }

@@ -1,4 +1,5 @@
-//! Delivers a stream's messages to its consumers. Runs on the leader, which knows each consumer's position and credit.
+//! Delivers a stream's messages to its consumers. Runs on the leader, which knows each consumer's position and credit. A
+//! follower does the same for [its own node's readers](local), until they have caught up with it.
 //!
 //! This state is not replicated and needs no log entries. Each session knows the position of its consumers and tells it
 //! to a new leader. Every delivery carries the offset at which the previous one left off. So a session notices if it
@@ -10,8 +11,9 @@
 //!
 //! A reader gets single messages, or else [chunks](chunks) of them.
 //!
-//! Readers with filter expressions stand in a line of their own, which only moves when the shell gives it a turn. So
-//! neither other readers nor the stream's commands, such as the end of the filter's own session, wait for them.
+//! Readers with filter expressions, and those that have met a large sub-entry, stand in a line of their own, which only moves
+//! when the shell gives it a turn. So neither other readers nor the stream's commands, such as the end of the filter's own
+//! session, wait for them.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Bound::{Excluded, Unbounded};
@@ -22,6 +24,7 @@ use std::task::Poll;
 use bytes::Bytes;
 use warren_cluster::NodeId;
 use warren_cluster::group::Error;
+use warren_directory::budget::HeldMemory;
 use warren_machines::base::{BrowseFrom, BrowsedPart, Effect, LogRef, MessageMachine};
 use warren_machines::stream::{Span, Stream, StreamMachine};
 use warren_model::amqp10::filter::Expressions;
@@ -33,10 +36,12 @@ use warren_proto::queue::{self, Attach, Resync};
 use warren_proto::record::{Command, MessageTimes, SessionId, system};
 
 use self::chunks::Chunk;
+use self::local::{Source, Waiting};
 use super::replica::QueueReplica;
 use super::{Driver, browse};
 
 mod chunks;
+mod local;
 
 /// How many bytes may be read per millisecond for all consumers together.
 const BYTES_PER_MS: usize = 512 << 10;
@@ -49,6 +54,9 @@ const SPAN_COST: usize = 16;
 /// The size limit for the cache of decoded entries, in bytes. Consumers at similar positions share them. The latest
 /// entry always stays in the cache.
 const DECODED_BYTES_MAX: usize = 4 << 20;
+
+/// A sub-entry with more bytes than this is decompressed in the slow line, and kept only within the node's budget.
+const SUB_ENTRY_BYTES_MAX: usize = 256 << 10;
 
 /// After a filter has skipped this many messages, the session is told the new position, so that a new leader need not
 /// scan them again.
@@ -84,6 +92,9 @@ struct Cursor {
 #[derive(Debug)]
 struct Reader {
     key: Key,
+    source: Source,
+    /// Its index in [`Readers::lines`].
+    line: usize,
     /// See [`Attach::chunk_bytes`].
     chunk_bytes: usize,
     /// The number of the next delivery.
@@ -207,22 +218,26 @@ impl Line {
     }
 }
 
-/// The indexes in [`Readers::lines`] of the readers without filter expressions, and of those with them.
+/// The indexes in [`Readers::lines`] of the ordinary readers, and of those that need the shell's turns.
 const PLAIN: usize = 0;
-const FILTERED: usize = 1;
+const SLOW: usize = 1;
 
-/// A stream's consumers on the leader, with their positions and credit.
+/// The consumers for which a stream's replica reads, with their positions and credit.
 #[derive(Default)]
 pub(super) struct Readers {
     readers: BTreeMap<Key, Reader>,
     lines: [Line; 2],
-    /// Whether the next call of [`Readers::deliver`] serves the readers with filter expressions too.
-    has_filter_turn: bool,
+    /// `None` until a session of this node has asked to read here.
+    waiting: Option<Waiting>,
+    /// Whether the next call of [`Readers::deliver`] serves the slow line too.
+    has_slow_turn: bool,
     /// Cache of decoded entries; the most recently used one is last.
     decoded: VecDeque<Arc<DecodedEntry>>,
     /// The bundle that single messages were last read from, with its entry's index and its place there.
     unpacker: Option<((u64, u32), Unpacker)>,
-    /// The number of messages that were delivered since the outbox was last told.
+    /// Its part of the node's budget, while it keeps a large sub-entry.
+    unpacked: Option<HeldMemory>,
+    /// The number of messages that were delivered since the outbox was last told. Sessions count those of local reads.
     delivered: u64,
     /// The rate limiter's leaky bucket: bytes read, drained by [`BYTES_PER_MS`] per millisecond, as of `read_ms`.
     read: usize,
@@ -243,6 +258,15 @@ impl Driver for Readers {
             outbox.stream_deliveries += std::mem::take(&mut self.delivered);
             log.end()?;
         }
+        // Without room in the budget, a large sub-entry is decompressed again for each turn.
+        let bytes = self.unpacker.as_ref().map_or(0, |(_, unpacker)| unpacker.plain_bytes());
+        if bytes != self.unpacked.as_ref().map_or(0, HeldMemory::bytes) {
+            self.unpacked = None;
+            if bytes > SUB_ENTRY_BYTES_MAX {
+                self.unpacked = replica.previews().take(bytes);
+                self.unpacker.take_if(|_| self.unpacked.is_none());
+            }
+        }
         Ok(false)
     }
 
@@ -251,70 +275,31 @@ impl Driver for Readers {
     }
 
     fn has_state(&self) -> bool {
-        !self.readers.is_empty()
+        self.readers.values().any(|reader| reader.source != Source::Ended)
     }
 
     fn awaits_turn(&self) -> bool {
-        self.lines[FILTERED].continues
+        self.lines[SLOW].continues
     }
 
     fn begin_turn(&mut self) {
-        (self.has_filter_turn, self.lines[FILTERED].continues) = (true, false);
+        (self.has_slow_turn, self.lines[SLOW].continues) = (true, false);
     }
 
     /// Applies a session's request: sets the position and credit of its readers.
     fn on_resync(&mut self, request: &Resync, machine: &dyn MessageMachine) {
-        let session = request.session();
         for asked in &request.consumers {
-            let Some(offset) = asked.offset else { continue };
-            let Some(attach) = machine.base().attached(session, asked.consumer) else {
-                continue;
-            };
-            let key = (session, asked.consumer);
-            match self.readers.get_mut(&key) {
-                // The session does not repeat credit that was confirmed, so a late copy of a request must not undo that.
-                Some(reader) if asked.credit_only || request.number < reader.request => {
-                    if asked.grant.is_none() {
-                        reader.delivery_max = reader.delivery_max.max(asked.delivery_max);
-                    } else if request.number > reader.request {
-                        (reader.delivery_max, reader.grant) = (asked.delivery_max, asked.grant);
-                    }
-                    reader.request = reader.request.max(request.number);
-                    reader.bytes_max = reader.bytes_max.max(asked.bytes_max);
-                }
-                _ => {
-                    let reader = Reader {
-                        key,
-                        chunk_bytes: attach.chunk_bytes as usize,
-                        next: asked.next,
-                        delivery_max: asked.delivery_max,
-                        grant: asked.grant,
-                        request: request.number,
-                        bytes: asked.bytes,
-                        bytes_max: asked.bytes_max,
-                        from: offset,
-                        position: offset,
-                        reported: offset,
-                        cursor: None,
-                        not_before_ms: match attach.from {
-                            Some(from) if asked.next == 1 => from.not_before_ms,
-                            _ => 0,
-                        },
-                        filter: Filter::of(attach),
-                    };
-                    self.readers.insert(key, reader);
-                }
-            }
-            self.lines[self.readers[&key].line()].candidates.insert(key);
+            self.grant((request.session(), request.number), asked, Source::Leader, machine);
         }
-        let attached = machine.stats().consumers;
-        if self.readers.len() as u64 > attached {
-            self.readers.retain(|(session, consumer), _| machine.base().attached(*session, *consumer).is_some());
-        }
-        for line in self.lines.iter_mut().filter(|line| line.last_consumers.len() > self.readers.len()) {
-            line.last_consumers
-                .retain(|&session, _| self.readers.range((session, 0)..=(session, u32::MAX)).next().is_some());
-        }
+        self.forget_detached(machine);
+    }
+
+    fn read_locally(&mut self, request: &Resync, now_ms: u64) {
+        self.waiting.get_or_insert_default().add(request, now_ms);
+    }
+
+    fn is_local(&self) -> bool {
+        self.waiting.is_some()
     }
 
     /// A stream does not know how many messages an entry had, so the leader counts those that are left.
@@ -343,11 +328,74 @@ impl Driver for Readers {
     }
 
     fn release_memory(&mut self) {
-        (self.decoded, self.unpacker) = Default::default();
+        (self.decoded, self.unpacker, self.unpacked) = Default::default();
     }
 }
 
 impl Readers {
+    /// Applies one consumer's part of the request with this number. Returns false if the stream does not know the consumer.
+    fn grant(
+        &mut self,
+        (session, number): (SessionId, u64),
+        asked: &queue::ResyncConsumer,
+        source: Source,
+        machine: &dyn MessageMachine,
+    ) -> bool {
+        let key = (session, asked.consumer);
+        let (Some(offset), Some(attach)) = (asked.offset, machine.base().attached(session, asked.consumer)) else {
+            return false;
+        };
+        // A reader that comes to the leader begins again, even if this replica has read for it as a follower.
+        let known = self.readers.get_mut(&key).filter(|reader| source != Source::Leader || reader.source == source);
+        match known {
+            // The session does not repeat credit that was confirmed, so a late copy of a request must not undo that.
+            Some(reader) if asked.credit_only || number < reader.request => {
+                if asked.grant.is_none() {
+                    reader.delivery_max = reader.delivery_max.max(asked.delivery_max);
+                } else if number > reader.request {
+                    (reader.delivery_max, reader.grant) = (asked.delivery_max, asked.grant);
+                }
+                reader.request = reader.request.max(number);
+                reader.bytes_max = reader.bytes_max.max(asked.bytes_max);
+            }
+            _ => {
+                let filter = Filter::of(attach);
+                let reader = Reader {
+                    key,
+                    source,
+                    line: if filter.as_ref().is_some_and(|filter| filter.expressions.is_some()) { SLOW } else { PLAIN },
+                    chunk_bytes: attach.chunk_bytes as usize,
+                    next: asked.next,
+                    delivery_max: asked.delivery_max,
+                    grant: asked.grant,
+                    request: number,
+                    bytes: asked.bytes,
+                    bytes_max: asked.bytes_max,
+                    from: offset,
+                    position: offset,
+                    reported: offset,
+                    cursor: None,
+                    not_before_ms: attach.from.filter(|_| asked.next == 1).map_or(0, |from| from.not_before_ms),
+                    filter,
+                };
+                self.lines.iter_mut().for_each(|line| _ = line.candidates.remove(&key));
+                self.readers.insert(key, reader);
+            }
+        }
+        self.lines[self.readers[&key].line].candidates.insert(key);
+        true
+    }
+
+    fn forget_detached(&mut self, machine: &dyn MessageMachine) {
+        if self.readers.len() as u64 > machine.stats().consumers {
+            self.readers.retain(|(session, consumer), _| machine.base().attached(*session, *consumer).is_some());
+        }
+        for line in self.lines.iter_mut().filter(|line| line.last_consumers.len() > self.readers.len()) {
+            line.last_consumers
+                .retain(|&session, _| self.readers.range((session, 0)..=(session, u32::MAX)).next().is_some());
+        }
+    }
+
     /// Reads messages for readers that have credit, within the limits of one turn. Passes each effect to `deliver` with
     /// the message's publish payload, or with empty bytes if it delivers no message. Skips sessions on nodes for which
     /// `is_stalled` returns true.
@@ -358,24 +406,25 @@ impl Readers {
         is_stalled: impl Fn(NodeId) -> bool,
         mut deliver: impl FnMut(Effect, Bytes),
     ) {
+        self.admit_local(log, now_ms, &mut deliver);
         let next = log.stream().next();
         if next != self.known_next {
             self.known_next = next;
             for (key, reader) in self.readers.iter().filter(|(_, reader)| reader.may_read(next)) {
-                self.lines[reader.line()].candidates.insert(*key);
+                self.lines[reader.line].candidates.insert(*key);
             }
         }
         let passed = usize::try_from(now_ms.saturating_sub(self.read_ms)).unwrap_or(usize::MAX);
         self.read = self.read.saturating_sub(passed.saturating_mul(BYTES_PER_MS));
         self.read_ms = now_ms;
         self.serve_line(PLAIN, log, &is_stalled, &mut deliver);
-        if std::mem::take(&mut self.has_filter_turn) {
+        if std::mem::take(&mut self.has_slow_turn) {
             // The shell limits the rate of these turns, so each has a whole budget, and leaves no debt to other readers.
             let read = std::mem::take(&mut self.read);
-            self.serve_line(FILTERED, log, &is_stalled, &mut deliver);
+            self.serve_line(SLOW, log, &is_stalled, &mut deliver);
             self.read = read;
         } else {
-            self.lines[FILTERED].continues = !self.lines[FILTERED].candidates.is_empty();
+            self.lines[SLOW].continues = !self.lines[SLOW].candidates.is_empty();
         }
     }
 
@@ -400,6 +449,9 @@ impl Readers {
             if let Some(granted) = self.readers.get_mut(&key).and_then(|reader| reader.finish_grant(next)) {
                 deliver(unsolicited_reply(key.0, ReplyKind::Granted(granted)), Bytes::new());
             }
+            if let Some(reader) = self.readers.get_mut(&key).filter(|reader| reader.position >= next) {
+                reader.end_local_read(&mut deliver);
+            }
             let reader = self.readers.get(&key).filter(|reader| reader.may_read(next));
             if !is_attached || reader.is_none() {
                 self.lines[line].candidates.remove(&key);
@@ -419,11 +471,17 @@ impl Readers {
             let served = self.serve(&mut reader, &mut chunk, log, &mut deliver);
             self.send_chunk(&mut reader, &mut chunk, &mut deliver);
             reader.report_position(&mut deliver);
-            if served.is_pending() {
+            if reader.line != line {
+                self.lines[line].candidates.remove(&key);
+                self.lines[reader.line].candidates.insert(key);
+            } else if served.is_pending() {
                 self.lines[line].candidates.remove(&key);
                 stalled.push(key);
             }
-            if served != Poll::Ready(false) {
+            if served == Poll::Ready(false) {
+                reader.end_local_read(&mut deliver);
+            }
+            if served != Poll::Ready(false) || reader.source == Source::Ended {
                 self.readers.insert(key, reader);
             }
             self.lines[line].last_session = Some(key.0);
@@ -444,8 +502,9 @@ impl Readers {
         let budget_end = self.read.saturating_add(READER_BYTES.max(2 * reader.chunk_bytes));
         // Delivers from a decoded entry even if decoding it has used up the budget: it may no longer be cached at the
         // next turn.
-        let mut sent = 0;
-        while self.read < budget_end {
+        // Likewise, a reader gets as many bytes from a sub-entry as it has cost to decompress that.
+        let (mut sent, mut sent_max, line) = (0, READER_BYTES, reader.line);
+        while self.read < budget_end && reader.line == line {
             let stream = log.stream();
             if !reader.may_read(stream.next()) {
                 return Poll::Ready(true);
@@ -481,16 +540,23 @@ impl Readers {
                 self.fill_chunks(reader, (&decoded, cursor), (chunk, log.stream().last()), deliver);
                 continue;
             }
-            while reader.position < cursor.end && reader.has_credit() && sent < READER_BYTES {
+            while reader.position < cursor.end && reader.has_credit() && sent < sent_max && reader.line == line {
                 let cost = self.send_message(reader, &decoded, cursor, deliver);
-                (sent, self.read) = (sent + cost, self.read + cost);
+                let unpacking = self.unpacker.as_mut().map_or(0, |(_, unpacker)| std::mem::take(&mut unpacker.cost));
+                // Only once, or a turn would last for all sub-entries of the log entry.
+                if sent_max == READER_BYTES {
+                    sent_max += unpacking;
+                } else {
+                    sent += unpacking;
+                }
+                (sent, self.read) = (sent + cost, self.read + cost + unpacking);
             }
         }
         Poll::Ready(true)
     }
 
     /// Sends the message at the reader's position, which is in this entry, unless it is lost or does not match. Returns the
-    /// cost of that in bytes.
+    /// cost of that in bytes, without [`Unpacker::cost`]. May move the reader to the slow line instead.
     fn send_message(
         &mut self,
         reader: &mut Reader,
@@ -508,12 +574,15 @@ impl Readers {
             self.unpacker.take_if(|(known, _)| *known != place);
             let (_, unpacker) =
                 self.unpacker.get_or_insert_with(|| (place, Unpacker::new(span.payload(&decoded.payload))));
-            let found = unpacker.message((seq - first) as u32).map(|(payload, value)| {
+            let nth = (seq - first) as u32;
+            if reader.line == PLAIN && unpacker.plain_bytes_around(nth) > SUB_ENTRY_BYTES_MAX {
+                reader.line = SLOW;
+                return cost;
+            }
+            unpacker.message(nth).map(|(payload, value)| {
                 let is_match = reader.matches(&payload, Some(value), self.read_ms, &mut cost);
                 (payload, is_match)
-            });
-            cost += std::mem::take(&mut unpacker.cost);
-            found
+            })
         } else {
             let payload = decoded.message(span);
             let is_match = reader.matches(&payload, None, self.read_ms, &mut cost);
@@ -524,7 +593,7 @@ impl Readers {
             Ok((payload, is_match)) => {
                 (reader.position, cost) = (seq + 1, cost + payload.len());
                 if is_match {
-                    self.delivered += 1;
+                    self.delivered += u64::from(reader.source == Source::Leader);
                     deliver(reader.delivery(seq..seq + 1, payload.len()), payload);
                 }
             }
@@ -623,12 +692,8 @@ impl Reader {
         Some(queue::Granted { consumer: grant.consumer, echo: std::mem::take(&mut grant.echo), last, ready })
     }
 
-    fn line(&self) -> usize {
-        if self.filter.as_ref().is_some_and(|filter| filter.expressions.is_some()) { FILTERED } else { PLAIN }
-    }
-
     fn has_credit(&self) -> bool {
-        self.next <= self.delivery_max && self.bytes < self.bytes_max
+        self.next <= self.delivery_max && self.bytes < self.bytes_max && self.source != Source::Ended
     }
 
     /// Whether the reader has credit, and the stream has messages from its position on. `next` is the stream's next

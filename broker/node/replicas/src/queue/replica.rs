@@ -1,7 +1,7 @@
 //! One replica of a durable queue: connects its Raft group, the state machine and the queue's sessions.
 //!
 //! The leader collects all waiting commands into one log entry while earlier entries are being committed. It performs
-//! the machine's effects and sends replies and deliveries to sessions on all nodes. A follower only applies entries.
+//! the machine's effects and sends replies and deliveries to sessions on all nodes. A follower applies entries, and reads a stream for the sessions of its own node.
 //!
 //! It uses no actor and no clock: its shell, `actor.rs`, passes in messages and the time.
 
@@ -13,6 +13,7 @@ use bytes::Bytes;
 use warren_cluster::group::shell::{GroupShell, Io, Output};
 use warren_cluster::group::{Error, Event, GroupCore, Payload, Role};
 use warren_cluster::{GroupId, NodeId};
+use warren_directory::budget::NodeMemory;
 use warren_directory::directory::{Directory, Inbound, LeaderEpoch, leader_is};
 use warren_directory::metadata::MetadataClient;
 use warren_directory::metrics::METRICS;
@@ -173,6 +174,7 @@ impl QueueReplica {
             }
             Inbound::Raft { bytes, .. } => self.shell.handle(Event::Message(bytes)),
             Inbound::Batch { from, bytes, .. } => self.on_batches(from, bytes, now_ms),
+            Inbound::Resync(request) if !request.local.is_empty() => self.driver.read_locally(&request, now_ms),
             Inbound::Resync(request) => {
                 self.follow_clients(request.session(), now_ms);
                 self.resync(request)?;
@@ -271,7 +273,11 @@ impl QueueReplica {
     /// work is due. `None` if nothing is due.
     pub fn next_wake(&mut self, now_ms: u64) -> Option<(Option<Deadline>, Option<u64>)> {
         if self.role != Role::Leader {
-            return self.reclaim.due_ms().map(|due_ms| (None, Some(due_ms)));
+            let times = [
+                self.reclaim.due_ms(),
+                self.driver.next_wake_ms(self.machine(), now_ms).filter(|_| self.driver.is_local()),
+            ];
+            return times.into_iter().flatten().min().map(|due_ms| (None, Some(due_ms)));
         }
         let check_ms = [self.next_check_ms(now_ms), self.reporter.next_check_ms(), self.reclaim.due_ms()];
         let check_ms = check_ms.into_iter().flatten().chain(self.backups.values().map(|backup| backup.check_ms)).min();
@@ -364,6 +370,11 @@ impl QueueReplica {
         &self.metadata
     }
 
+    /// The node's budget for what only makes deliveries faster.
+    pub(super) fn previews(&self) -> &NodeMemory {
+        self.directory.previews()
+    }
+
     /// Has the leader propose a batch of system commands.
     pub fn submit(&mut self, batch: Bytes) {
         self.pending.push(batch);
@@ -454,16 +465,18 @@ impl QueueReplica {
             }
             self.credit.applied(self.shell.status().applied);
             self.outbox.recovery_epoch = self.shell.core().recovery_epoch();
-            self.outbox.credit = self.credit.per_session();
+            self.outbox.credit = if self.role == Role::Follower { 0 } else { self.credit.per_session() };
             if self.outputs.is_empty() {
                 self.send_deferred()?;
-                let has_request = self.role == Role::Leader && {
+                if self.role == Role::Leader {
                     self.note_losses();
-                    self.with_driver(|driver, replica| driver.work(replica, now_ms))?
-                };
+                }
+                let has_request = (self.role == Role::Leader || self.driver.is_local())
+                    && self.with_driver(|driver, replica| driver.work(replica, now_ms))?;
                 self.send_answers()?;
                 self.demand.tell(|| if self.role == Role::Leader { self.shell.core().machine().demand() } else { 0 });
-                let gone = self.outbox.flush();
+                let mut gone = self.outbox.flush();
+                gone.retain(|_| self.role != Role::Follower);
                 if gone.is_empty() && !has_request {
                     return Ok(());
                 }
@@ -527,7 +540,10 @@ impl QueueReplica {
         if std::mem::replace(&mut self.term, term) != term || role != Role::Leader {
             (self.proposals, self.awaited_index) = Default::default();
             self.credit = Credit::default();
-            (self.driver, self.preview) = ((self.new_driver)(), None);
+            // A follower's readers outlast its terms, and its dormancy.
+            if (was, role) != (Role::Follower, Role::Follower) {
+                (self.driver, self.preview) = ((self.new_driver)(), None);
+            }
             self.answers.clear();
             self.backups.clear();
             self.ending = Ending::default();
@@ -674,6 +690,10 @@ impl QueueReplica {
             }
             return Ok(());
         }
+        if request.awaits_commit {
+            self.shell.core_mut().announce_commit();
+        }
+        self.outbox.stream_deliveries += request.delivered_locally;
         let mut effects = Vec::new();
         self.outbox.on_resync(&request);
         self.driver.on_resync(&request, &**self.shell.core().machine());

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use rustc_hash::FxHashMap;
 use warren_directory::budget::HeldMemory;
-use warren_directory::directory::{Directory, FANOUT_WIDTH, Leader, NotSent, SessionEvent};
+use warren_directory::directory::{Directory, FANOUT_WIDTH, Inbound, Leader, NotSent, SessionEvent};
 use warren_machines::client::{QueueClient, QueueNotice, Share};
 use warren_machines::metadata::View;
 use warren_proto::queue::Resync;
@@ -29,6 +29,11 @@ pub trait BatchSender {
     /// The node that the queue's batches go to, if that is known.
     fn leader_node(&self, _group: u64) -> Option<u64> {
         None
+    }
+
+    /// Whether this node has a replica of the queue that is not known to lead.
+    fn has_follower(&self, _group: u64) -> bool {
+        false
     }
 
     /// Whether too few of the queue's replicas can be reached for it to elect a leader.
@@ -446,6 +451,7 @@ impl Queues {
             let reads =
                 client.send_reads(|read| sender.send(group, read).map(|()| entry.leader = sender.leader_node(group)));
             self.has_unsent |= reads == Err(NotSent::Full);
+            client.place_readers(|| sender.has_follower(group));
             if let Some(request) = client.take_resync(share, now_ms) {
                 sender.resync(group, request);
             } else if is_over && client.readers() > 0 {
@@ -587,6 +593,12 @@ impl BatchSender for Leaders {
         }
     }
 
+    fn has_follower(&self, group: u64) -> bool {
+        let own = self.session.node;
+        self.leader_node(group) != Some(own)
+            && self.view.queue_by_group(group).is_some_and(|queue| queue.replicas().contains(&own))
+    }
+
     fn is_down(&self, group: u64) -> bool {
         let (queue, up) = (self.view.queue_by_group(group), self.directory.reachable());
         queue.is_some_and(|queue| {
@@ -594,8 +606,11 @@ impl BatchSender for Leaders {
         })
     }
 
-    fn resync(&mut self, group: u64, request: Resync) {
+    fn resync(&mut self, group: u64, mut request: Resync) {
         let directory = Arc::clone(&self.directory);
+        if let Some(local) = request.take_local() {
+            directory.deliver(group, Inbound::Resync(local));
+        }
         let leader = self.leader(group);
         if !matches!(leader, Leader::Unknown) {
             return directory.resync(group, leader, request);

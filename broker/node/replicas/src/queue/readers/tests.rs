@@ -11,7 +11,7 @@ use warren_machines::client::{Accepted, ChannelId, QueueClient, QueueNotice, Req
 use warren_model::types::{Properties, Table, Value};
 use warren_proto::queue;
 use warren_proto::queue::{StreamFrom, stream_from::At};
-use warren_proto::record::{BatchWriter, Command, Events, NumberRange, Outcome, Publish, system};
+use warren_proto::record::{BatchWriter, ChunkHead, Command, Events, NumberRange, Outcome, Publish, system};
 
 use super::*;
 
@@ -55,7 +55,8 @@ impl Log {
     fn apply(&mut self, payload: Bytes) -> Vec<Effect> {
         self.index += 1;
         self.time_ms += 10;
-        let meta = Meta { index: self.index, term: 1, time_ms: self.time_ms, version: 1 };
+        let meta =
+            Meta { index: self.index, term: 1, time_ms: self.time_ms, version: warren_proto::version::STREAM_PROTOCOL };
         let mut effects = Vec::new();
         self.machine.apply(&meta, &payload, &mut effects);
         self.entries.insert(self.index, (self.time_ms, payload));
@@ -96,6 +97,8 @@ fn properties(offset: u64) -> Bytes {
 struct World {
     log: Log,
     readers: Readers,
+    /// The readers of a follower on the session's node, if it has one.
+    follower: Option<Readers>,
     client: QueueClient,
     filter: Vec<u64>,
     now_ms: u64,
@@ -149,6 +152,7 @@ impl World {
         Self {
             log,
             readers: Readers::default(),
+            follower: None,
             client,
             filter: filter.to_vec(),
             now_ms: 1,
@@ -169,9 +173,33 @@ impl World {
     fn flush(&mut self, is_lost: bool) {
         self.client.seal(self.now_ms);
         self.client.tick(self.now_ms, 1 << 40, &mut Vec::new());
+        self.client.place_readers(|| self.follower.is_some());
         let request = self.client.take_resync(Share::of(1), self.now_ms);
-        let request = request.or_else(|| self.client.take_credit(Share::of(1), self.now_ms));
+        let mut request = request.or_else(|| self.client.take_credit(Share::of(1), self.now_ms));
+        if let (Some(local), Some(follower)) = (request.as_mut().and_then(Resync::take_local), &mut self.follower) {
+            follower.read_locally(&local, self.now_ms);
+        }
         self.requests.extend(request.filter(|_| !is_lost));
+    }
+
+    /// The follower gives its readers one turn, with this log or else with all that the leader has. Its events overtake the
+    /// leader's. Returns the number of its deliveries.
+    fn work_locally(&mut self, log: Option<&mut Log>) -> usize {
+        let Some(follower) = &mut self.follower else { return 0 };
+        let mut events = Events { group: GROUP, ..Events::default() };
+        let add = |effect: Effect, payload| effect.add_to(&mut events, payload);
+        follower.deliver(log.unwrap_or(&mut self.log), self.now_ms, |_| false, add);
+        let deliveries = events.deliveries.len();
+        self.events.push_front(events);
+        self.arrive();
+        deliveries
+    }
+
+    /// The session asks the leader, and gets its answer.
+    fn exchange(&mut self) {
+        self.flush(false);
+        self.work(false);
+        self.arrive();
     }
 
     /// The leader handles the requests and gives its readers one turn.
@@ -279,6 +307,7 @@ impl World {
             self.now_ms += 300;
             self.flush(false);
             self.work(false);
+            self.work_locally(None);
             while !self.events.is_empty() {
                 self.arrive();
             }
@@ -313,6 +342,9 @@ enum Step {
     Work {
         is_stalled: bool,
     },
+    WorkLocally,
+    /// The follower loses its readers.
+    ForgetLocally,
     Arrive,
     /// The peer link breaks after this many further messages have arrived.
     Break {
@@ -333,6 +365,8 @@ fn step() -> impl Strategy<Value = Step> {
         4 => (1..40u64, 0..200usize).prop_map(|(messages, body)| Step::Publish { messages, body }),
         6 => lost().prop_map(|is_lost| Step::Flush { is_lost }),
         8 => lost().prop_map(|is_stalled| Step::Work { is_stalled }),
+        6 => Just(Step::WorkLocally),
+        1 => Just(Step::ForgetLocally),
         8 => Just(Step::Arrive),
         1 => (0..4usize).prop_map(|arriving| Step::Break { arriving }),
         4 => (0..60u64, any::<(bool, bool)>()).prop_map(|(credit, (drain, echo))| Step::Grant(credit, drain, echo)),
@@ -348,7 +382,7 @@ proptest! {
         from in prop_oneof![Just(At::First(true)), Just(At::Next(true)), Just(At::Last(true)), (0..60u64).prop_map(At::Offset)],
         before in 0..50u64, prefetch in prop_oneof![Just(0), 1..30u32],
         filter in prop_oneof![2 => Just(Vec::new()), 1 => proptest::collection::vec(0..10u64, 1..3)],
-        bounded in proptest::bool::weighted(0.3),
+        bounded in proptest::bool::weighted(0.3), has_follower in any::<bool>(),
         steps in proptest::collection::vec(step(), 1..120)
     ) {
         let config = Config {
@@ -363,6 +397,7 @@ proptest! {
         // filter.
         let filter = if filter.iter().all(|value| *value == 9) { Vec::new() } else { filter };
         let mut world = World::new(config, from, &filter, prefetch, before);
+        world.follower = has_follower.then(Readers::default);
         let first = world.log.first();
         let start = match from {
             At::First(_) => first,
@@ -381,6 +416,8 @@ proptest! {
                 }
                 Step::Flush { is_lost } => world.flush(is_lost),
                 Step::Work { is_stalled } => world.work(is_stalled),
+                Step::WorkLocally => drop(world.work_locally(None)),
+                Step::ForgetLocally => world.follower = has_follower.then(Readers::default),
                 Step::Arrive => world.arrive(),
                 Step::Break { arriving } => world.peer_link_breaks(arriving),
                 Step::Settle(messages) => world.settle(messages),
@@ -391,6 +428,113 @@ proptest! {
         }
         world.finish(start);
     }
+}
+
+/// A reader with a prefetch limit of 100 at the start of 30 messages, on a node with a follower.
+fn beside_follower(from: At) -> World {
+    World { follower: Some(Readers::default()), ..World::new(Config::default(), from, &[], 100, 30) }
+}
+
+/// A follower's log that has these entries of the leader's.
+fn follow(leader: &Log, indexes: impl std::ops::RangeBounds<u64>, follower: &mut Log) {
+    leader.entries.range(indexes).for_each(|(_, (_, payload))| drop(follower.apply(payload.clone())));
+}
+
+#[test]
+fn a_follower_delivers_the_backlog_and_the_leader_the_rest() {
+    let (mut world, mut log) = (beside_follower(At::First(true)), Log::new(Config::default()));
+    let attached = world.log.index;
+    world.log.publish(5, 5);
+    follow(&world.log, ..attached, &mut log);
+    world.exchange();
+    assert_eq!((world.work_locally(Some(&mut log)), world.got.len()), (0, 0), "it does not know the consumer yet");
+    follow(&world.log, attached..=attached, &mut log);
+    assert_eq!(world.work_locally(Some(&mut log)), 30);
+    world.flush(false);
+    assert_eq!(world.requests[0].delivered_locally, 30);
+    world.exchange();
+    assert_eq!(world.got, Vec::from_iter(0..35));
+    assert_eq!((world.readers.delivered, world.client.needs_tick()), (5, false));
+}
+
+#[test]
+fn a_reader_without_a_backlog_does_not_wait_for_the_follower_to_know_it() {
+    let mut world = beside_follower(At::Next(true));
+    world.log.publish(1, 5);
+    world.exchange();
+    world.work_locally(Some(&mut Log::new(Config::default())));
+    world.exchange();
+    assert_eq!(world.got, [30]);
+}
+
+#[test]
+fn a_reader_leaves_a_follower_that_is_silent() {
+    let mut world = beside_follower(At::First(true));
+    for _ in 0..10 {
+        world.exchange();
+        assert!(world.got.is_empty() && world.client.needs_tick());
+        world.now_ms += 120;
+    }
+    world.now_ms += 1_000;
+    world.exchange();
+    assert_eq!(world.got.len(), 30);
+}
+
+impl Log {
+    /// Appends a bundle with a Snappy sub-entry for each of these numbers of messages.
+    fn append_sub_entries(&mut self, counts: &[u16], body: usize) {
+        let mut builder = message::bundle::Builder::default();
+        for count in counts {
+            let plain = [&(body as u32).to_be_bytes()[..], &vec![1; body]].concat().repeat((*count).into());
+            let mut data = Vec::new();
+            std::io::Write::write_all(&mut snap::write::FrameEncoder::new(&mut data), &plain).expect("in memory");
+            let lengths = [plain.len() as u32, data.len() as u32].map(u32::to_be_bytes);
+            let encoded = [&[0xa0][..], &count.to_be_bytes(), lengths.as_flattened(), &data].concat();
+            builder.push(&message::bundle::Entry::take(&mut &encoded[..]).expect("a whole entry"));
+        }
+        let append = queue::Append { messages: builder.messages, ..queue::Append::default() };
+        let ((head, body), mut payload) = (builder.finish(), bytes::BytesMut::new());
+        Publish { format: head.format, body: &[body], ..Publish::default() }.encode(&mut payload);
+        let mut batch = BatchWriter::new(PUBLISHER, self.machine.base().last_seq(PUBLISHER) + 1);
+        batch.push(&Command::Append { offset: 0, payload: &payload, append });
+        self.apply(batch.finish());
+    }
+}
+
+#[test]
+fn a_reader_gets_an_ordinary_sub_entry_in_one_turn_and_waits_for_the_shell_at_a_large_one() {
+    let mut world = World::new(Config::default(), At::First(true), &[], 1_000, 0);
+    world.log.append_sub_entries(&[200, 300], 1_000);
+    world.exchange();
+    assert_eq!(world.got.len(), 200);
+    world.now_ms += 10;
+    world.exchange();
+    assert_eq!((world.got.len(), world.readers.awaits_turn()), (200, true));
+    world.readers.begin_turn();
+    world.exchange();
+    assert_eq!(world.got.len(), 500);
+}
+
+#[test]
+fn chunks_grow_join_entries_and_keep_sub_entries_whole() {
+    let mut log = Log::new(Config::default());
+    log.publish(150, 5);
+    log.publish(60, 5);
+    log.append_sub_entries(&[10, 20], 5);
+    let attach = queue::Attach { consumer: 1, chunk_bytes: 1 << 20, ..queue::Attach::default() };
+    let mut batch = BatchWriter::new(READER, 1);
+    batch.push(&Command::Attach(attach));
+    log.apply(batch.finish());
+    let mut chunks_from = |offset| {
+        let (mut readers, mut asked, mut chunks) = (Readers::default(), request(READER, offset, 1), Vec::new());
+        asked.consumers[0].delivery_max = 10;
+        readers.on_resync(&asked, &log.machine);
+        let add = |_, payload: Bytes| chunks.extend(ChunkHead::read(&payload).map(|head| head.first..head.end()));
+        readers.deliver(&mut log, 1, |_| false, add);
+        chunks
+    };
+    assert_eq!(chunks_from(0), [0..64, 64..192, 192..240]);
+    assert_eq!(chunks_from(225), Vec::from_iter(Some(220..240)));
 }
 
 #[test]
@@ -474,8 +618,6 @@ fn readers_of_ended_consumers_are_removed() {
 /// A request for one message at this offset.
 fn request(session: SessionId, offset: u64, next: u64) -> Resync {
     Resync {
-        bytes_max: 0,
-        first_get: 0,
         node: session.node,
         incarnation: session.incarnation,
         id: session.id,
@@ -490,6 +632,7 @@ fn request(session: SessionId, offset: u64, next: u64) -> Resync {
             bytes: 0,
             bytes_max: u64::MAX,
         }],
+        ..Resync::default()
     }
 }
 

@@ -22,7 +22,7 @@ use super::super::{Driver, MachineKind};
 use super::QueueReplica;
 use super::reclaim::{self, Reclaim};
 
-/// What a leader keeps beside its record, if it has any of it.
+/// What a replica keeps beside its record, if it has any of it.
 pub(in crate::queue) struct Leftovers {
     driver: Option<Box<dyn Driver>>,
     head_timestamp: Option<HeadTimestamp>,
@@ -117,7 +117,8 @@ impl QueueReplica {
         let kind = environment.kinds.of(&queue).expect("the replica was opened with its machine");
         let mut replica = Self { is_level: true, ..Self::new(queue, kind, environment, shell) };
         if let Some(Leftovers { driver, head_timestamp, stream_deliveries }) = leftovers.map(|boxed| *boxed) {
-            if let (Some(driver), Beginning::Leads { .. }) = (driver, &beginning) {
+            let leads = matches!(beginning, Beginning::Leads { .. });
+            if let Some(driver) = driver.filter(|driver| leads || driver.is_local()) {
                 replica.driver = driver;
             }
             (replica.head_timestamp, replica.outbox.stream_deliveries) = (head_timestamp, stream_deliveries);
@@ -251,12 +252,12 @@ impl QueueReplica {
         };
         let leads_idly = || {
             self.next_check_ms(now_ms).is_none()
-                && !(self.placement.needs_reconfiguration() || self.driver.awaits_turn() || self.awaits_losses())
+                && !(self.placement.needs_reconfiguration() || self.awaits_losses())
                 && self.outbox.stalled().into_iter().all(is_needless)
                 && self.answers.is_empty()
                 && !(self.tail.is_sampling(now_ms) || self.is_being_copied())
         };
-        !self.needs_ticks()
+        !(self.needs_ticks() || self.driver.awaits_turn())
             && core.leader().is_some()
             && (self.role == Role::Follower || leads_idly())
             && !(is_of_protocol(queue) || queue.is_ended() || queue.moves().is_some())

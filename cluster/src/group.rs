@@ -255,9 +255,12 @@ impl<M: Machine> GroupCore<M> {
         }
     }
 
-    /// On a leader: tells the followers now what is committed, rather than with the next append or heartbeat.
-    pub fn announce_commit(&mut self) {
-        self.raw.ping();
+    /// On a leader: tells a follower now what is committed, rather than with the next append or heartbeat. A heartbeat would
+    /// only tell it as much as it has acknowledged.
+    pub fn announce_commit(&mut self, peer: NodeId) {
+        if self.raw.raft.state == StateRole::Leader && peer != self.node && self.raw.raft.prs().get(peer).is_some() {
+            self.raw.raft.send_append(peer);
+        }
     }
 
     /// The leader of the current term, if known.

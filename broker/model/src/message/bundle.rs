@@ -219,6 +219,12 @@ impl Unpacker {
         self.unpacked.as_ref().map_or(0, |(at, _)| self.plain_bytes_around(self.entries[*at].0))
     }
 
+    /// About how many bytes it holds.
+    pub fn memory(&self) -> usize {
+        let messages = self.unpacked.as_ref().map_or(0, |(_, messages)| size_of_val(&messages[..]));
+        self.payload.len() + size_of_val(&self.entries[..]) + messages + self.plain_bytes()
+    }
+
     /// The publish payload and the filter value of the bundle's `nth` message, counted from 0. If that does not exist, the
     /// error has the next number that may.
     pub fn message(&mut self, nth: u32) -> Result<(Bytes, &[u8]), u32> {

@@ -24,7 +24,7 @@ use std::task::Poll;
 use bytes::Bytes;
 use warren_cluster::NodeId;
 use warren_cluster::group::Error;
-use warren_directory::budget::HeldMemory;
+use warren_directory::budget::{HeldMemory, NodeMemory};
 use warren_machines::base::{BrowseFrom, BrowsedPart, Effect, LogRef, MessageMachine};
 use warren_machines::stream::{Span, Stream, StreamMachine};
 use warren_model::amqp10::filter::Expressions;
@@ -89,6 +89,9 @@ struct Cursor {
     end: u64,
 }
 
+/// A bundle with its entry's index and its place there.
+type OpenBundle = ((u64, u32), Unpacker);
+
 #[derive(Debug)]
 struct Reader {
     key: Key,
@@ -119,6 +122,8 @@ struct Reader {
     /// The reader skips messages that are older than this time. Reset to 0 at the first message that is not older.
     not_before_ms: u64,
     filter: Option<Arc<Filter>>,
+    /// The large sub-entry in which its last turn has ended. Without room in the budget, each turn decompresses that again.
+    sub_entry: Option<Box<(OpenBundle, HeldMemory)>>,
 }
 
 #[derive(Debug)]
@@ -233,10 +238,10 @@ pub(super) struct Readers {
     has_slow_turn: bool,
     /// Cache of decoded entries; the most recently used one is last.
     decoded: VecDeque<Arc<DecodedEntry>>,
-    /// The bundle that single messages were last read from, with its entry's index and its place there.
-    unpacker: Option<((u64, u32), Unpacker)>,
-    /// Its part of the node's budget, while it keeps a large sub-entry.
-    unpacked: Option<HeldMemory>,
+    /// The bundle that single messages were last read from.
+    unpacker: Option<OpenBundle>,
+    /// For [`Reader::sub_entry`].
+    budget: Option<NodeMemory>,
     /// The number of messages that were delivered since the outbox was last told. Sessions count those of local reads.
     delivered: u64,
     /// The rate limiter's leaky bucket: bytes read, drained by [`BYTES_PER_MS`] per millisecond, as of `read_ms`.
@@ -249,6 +254,7 @@ pub(super) struct Readers {
 impl Driver for Readers {
     fn work(&mut self, replica: &mut QueueReplica, now_ms: u64) -> Result<bool, Error> {
         if !replica.awaits_losses() {
+            self.budget.get_or_insert_with(|| replica.previews().clone());
             let (mut log, outbox, term) = replica.log_and_outbox();
             let stalled = outbox.stalled();
             let is_stalled = |node| stalled.contains(&node);
@@ -257,15 +263,6 @@ impl Driver for Readers {
             });
             outbox.stream_deliveries += std::mem::take(&mut self.delivered);
             log.end()?;
-        }
-        // Without room in the budget, a large sub-entry is decompressed again for each turn.
-        let bytes = self.unpacker.as_ref().map_or(0, |(_, unpacker)| unpacker.plain_bytes());
-        if bytes != self.unpacked.as_ref().map_or(0, HeldMemory::bytes) {
-            self.unpacked = None;
-            if bytes > SUB_ENTRY_BYTES_MAX {
-                self.unpacked = replica.previews().take(bytes);
-                self.unpacker.take_if(|_| self.unpacked.is_none());
-            }
         }
         Ok(false)
     }
@@ -328,7 +325,8 @@ impl Driver for Readers {
     }
 
     fn release_memory(&mut self) {
-        (self.decoded, self.unpacker, self.unpacked) = Default::default();
+        (self.decoded, self.unpacker) = Default::default();
+        self.readers.values_mut().for_each(|reader| reader.sub_entry = None);
     }
 }
 
@@ -377,6 +375,7 @@ impl Readers {
                     cursor: None,
                     not_before_ms: attach.from.filter(|_| asked.next == 1).map_or(0, |from| from.not_before_ms),
                     filter,
+                    sub_entry: None,
                 };
                 self.lines.iter_mut().for_each(|line| _ = line.candidates.remove(&key));
                 self.readers.insert(key, reader);
@@ -468,7 +467,12 @@ impl Readers {
                 continue;
             };
             let mut chunk = Chunk::default();
+            self.unpacker = reader.sub_entry.take().map(|kept| kept.0).or(self.unpacker.take());
             let served = self.serve(&mut reader, &mut chunk, log, &mut deliver);
+            if let Some(open) = self.unpacker.take_if(|(_, unpacker)| unpacker.plain_bytes() > SUB_ENTRY_BYTES_MAX) {
+                let held = self.budget.as_ref().and_then(|budget| budget.take(open.1.memory()));
+                reader.sub_entry = held.map(|held| Box::new((open, held)));
+            }
             self.send_chunk(&mut reader, &mut chunk, &mut deliver);
             reader.report_position(&mut deliver);
             if reader.line != line {

@@ -691,7 +691,7 @@ impl QueueReplica {
             return Ok(());
         }
         if request.awaits_commit {
-            self.shell.core_mut().announce_commit();
+            self.shell.core_mut().announce_commit(request.node);
         }
         self.outbox.stream_deliveries += request.delivered_locally;
         let mut effects = Vec::new();

@@ -516,6 +516,21 @@ fn a_reader_gets_an_ordinary_sub_entry_in_one_turn_and_waits_for_the_shell_at_a_
 }
 
 #[test]
+fn a_large_sub_entry_is_kept_between_turns_only_within_the_budget() {
+    for (limit, is_kept) in [(1 << 20, true), (100 << 10, false)] {
+        let (mut world, budget) = (World::new(Config::default(), At::First(true), &[], 200, 0), NodeMemory::new(limit));
+        world.readers.budget = Some(budget.clone());
+        world.log.append_sub_entries(&[300], 1_000);
+        for got in [200, 300] {
+            world.readers.begin_turn();
+            world.exchange();
+            assert_eq!((world.got.len(), budget.used() > 300_000), (got, is_kept && got < 300));
+            world.settle(200);
+        }
+    }
+}
+
+#[test]
 fn chunks_grow_join_entries_and_keep_sub_entries_whole() {
     let mut log = Log::new(Config::default());
     log.publish(150, 5);

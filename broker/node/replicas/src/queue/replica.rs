@@ -60,6 +60,8 @@ mod sessions;
 /// How many resync requests are kept until this replica can answer them as the leader. A session repeats a request that
 /// is not answered.
 const RESYNCS_MAX: usize = 4_096;
+/// For how many ticks after a local read a follower keeps its caches, and with them what it has read ahead.
+const READING_TICKS: u8 = 3;
 
 /// One replica of a durable queue.
 pub struct QueueReplica {
@@ -75,6 +77,8 @@ pub struct QueueReplica {
     credit: Credit,
     driver: Box<dyn Driver>,
     new_driver: fn() -> Box<dyn Driver>,
+    /// What is left of [`READING_TICKS`].
+    reading_ticks: u8,
     /// Resync requests that wait until this replica is the leader.
     pending_resyncs: Vec<queue::Resync>,
     role: Role,
@@ -174,7 +178,10 @@ impl QueueReplica {
             }
             Inbound::Raft { bytes, .. } => self.shell.handle(Event::Message(bytes)),
             Inbound::Batch { from, bytes, .. } => self.on_batches(from, bytes, now_ms),
-            Inbound::Resync(request) if !request.local.is_empty() => self.driver.read_locally(&request, now_ms),
+            Inbound::Resync(request) if !request.local.is_empty() => {
+                self.reading_ticks = READING_TICKS;
+                self.driver.read_locally(&request, now_ms);
+            }
             Inbound::Resync(request) => {
                 self.follow_clients(request.session(), now_ms);
                 self.resync(request)?;
@@ -242,6 +249,9 @@ impl QueueReplica {
     /// Goes on with everything that has waited for the disk.
     fn fetched(&mut self, now_ms: u64) -> Result<(), Error> {
         self.shell.handle(Event::Fetched);
+        if self.driver.is_local() {
+            self.reading_ticks = READING_TICKS;
+        }
         self.drive(now_ms)?;
         self.read_awaited_head();
         self.shell.start_read();
@@ -260,13 +270,18 @@ impl QueueReplica {
         if self.shell.core().is_repairing() {
             self.name_holders();
         }
+        self.reading_ticks = self.reading_ticks.saturating_sub(1);
         self.shell.handle(Event::Tick);
         self.drive(now_ms)
     }
 
     /// Whether Raft ticks are needed.
     pub fn needs_ticks(&self) -> bool {
-        self.shell.core().is_active() || self.has_unproposed() || self.must_step_down() || self.may_be_truncated
+        self.shell.core().is_active()
+            || self.has_unproposed()
+            || self.must_step_down()
+            || self.may_be_truncated
+            || self.reading_ticks > 0
     }
 
     /// When to call [`QueueReplica::wake`]: at the next deadline of the state machine, and at the next time that other

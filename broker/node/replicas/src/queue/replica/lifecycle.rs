@@ -140,6 +140,7 @@ impl QueueReplica {
             credit: Default::default(),
             driver: (kind.driver)(),
             new_driver: kind.driver,
+            reading_ticks: 0,
             pending_resyncs: Vec::new(),
             role: Role::Follower,
             term: 0,

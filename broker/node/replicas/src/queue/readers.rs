@@ -467,7 +467,7 @@ impl Readers {
                 continue;
             };
             let mut chunk = Chunk::default();
-            self.unpacker = reader.sub_entry.take().map(|kept| kept.0).or(self.unpacker.take());
+            self.unpacker = reader.sub_entry.take().map(|kept| kept.0).or_else(|| self.unpacker.take());
             let served = self.serve(&mut reader, &mut chunk, log, &mut deliver);
             if let Some(open) = self.unpacker.take_if(|(_, unpacker)| unpacker.plain_bytes() > SUB_ENTRY_BYTES_MAX) {
                 let held = self.budget.as_ref().and_then(|budget| budget.take(open.1.memory()));

@@ -1,7 +1,8 @@
 //! One replica of a durable queue: connects its Raft group, the state machine and the queue's sessions.
 //!
 //! The leader collects all waiting commands into one log entry while earlier entries are being committed. It performs
-//! the machine's effects and sends replies and deliveries to sessions on all nodes. A follower applies entries, and reads a stream for the sessions of its own node.
+//! the machine's effects and sends replies and deliveries to sessions on all nodes. A follower applies entries, and
+//! reads a stream for the sessions of its own node.
 //!
 //! It uses no actor and no clock: its shell, `actor.rs`, passes in messages and the time.
 

@@ -213,6 +213,7 @@ impl World {
             self.replace_store(id, true);
         }
         self.summary.resumes += 1;
+        crate::marks::hit("all nodes start from copies of their volumes".to_owned());
     }
 
     /// Restarts a node that has no room for a copy of its store. Disks fill together, so the next node may soon follow.

@@ -163,7 +163,6 @@ fn random_seeds_violate_no_invariant() {
         sum.repairs,
         sum.lost_entries,
         sum.catch_ups,
-        sum.resumes,
         sum.old_copies,
         sum.holes,
         sum.backups,
@@ -192,6 +191,7 @@ fn random_seeds_violate_no_invariant() {
     assert!(is_partial || !each.contains(&0), "half of it did not happen: {sum:?}");
     // Few seeds have them. For short runs, one of those is a regression seed.
     assert!(is_partial || done < 2_000 || sum.panics > 0, "no replica has panicked: {sum:?}");
+    assert!(is_partial || done < 2_000 || sum.resumes > 0, "no cluster has started from copies: {sum:?}");
     assert!(is_partial || sum.routing.is_complete(), "some routing rules were never checked: {sum:?}");
     let least = number("SIMULATION_MIN").unwrap_or(1);
     assert!(done >= least, "only {done} seeds in time, not {least}");

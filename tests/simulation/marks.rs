@@ -26,6 +26,7 @@ pub(crate) const REGRESSIONS: &[(&str, u64)] = &[
     ("the messages in a part of this log entry are lost", 24_000_042),
     ("an entry is put together from damaged copies", 22_000_285),
     ("a node without room gives up its entries", 24_000_175),
+    ("all nodes start from copies of their volumes", 227),
     ("a local reader goes on at the leader", 1),
 ];
 

@@ -1,0 +1,53 @@
+//! Readers on a node with a follower.
+
+use super::*;
+
+/// A reader with a prefetch limit of 100 at the start of 30 messages, on a node with a follower.
+fn beside_follower(from: At) -> World {
+    World { follower: Some(Readers::default()), ..World::new(Config::default(), from, &[], 100, 30) }
+}
+
+/// A follower's log that has these entries of the leader's.
+fn follow(leader: &Log, indexes: impl std::ops::RangeBounds<u64>, follower: &mut Log) {
+    leader.entries.range(indexes).for_each(|(_, (_, payload))| drop(follower.apply(payload.clone())));
+}
+
+#[test]
+fn a_follower_delivers_the_backlog_and_the_leader_the_rest() {
+    let (mut world, mut log) = (beside_follower(At::First(true)), Log::new(Config::default()));
+    let attached = world.log.index;
+    world.log.publish(5, 5);
+    follow(&world.log, ..attached, &mut log);
+    world.exchange();
+    assert_eq!((world.work_locally(Some(&mut log)), world.got.len()), (0, 0), "it does not know the consumer yet");
+    follow(&world.log, attached..=attached, &mut log);
+    assert_eq!(world.work_locally(Some(&mut log)), 30);
+    world.flush(false);
+    assert_eq!(world.requests[0].delivered_locally, 30);
+    world.exchange();
+    assert_eq!(world.got, Vec::from_iter(0..35));
+    assert_eq!((world.readers.delivered, world.client.needs_tick()), (5, false));
+}
+
+#[test]
+fn a_reader_without_a_backlog_does_not_wait_for_the_follower_to_know_it() {
+    let mut world = beside_follower(At::Next(true));
+    world.log.publish(1, 5);
+    world.exchange();
+    world.work_locally(Some(&mut Log::new(Config::default())));
+    world.exchange();
+    assert_eq!(world.got, [30]);
+}
+
+#[test]
+fn a_reader_leaves_a_follower_that_is_silent() {
+    let mut world = beside_follower(At::First(true));
+    for _ in 0..10 {
+        world.exchange();
+        assert!(world.got.is_empty() && world.client.needs_tick());
+        world.now_ms += 120;
+    }
+    world.now_ms += 1_000;
+    world.exchange();
+    assert_eq!(world.got.len(), 30);
+}

@@ -90,8 +90,8 @@ const ELECTION_PAUSE_DOUBLINGS_MAX: u32 = 4;
 const LEADER_EXPIRY_TICKS: u32 = 30;
 /// A leader stays active until a tick finds everything replicated.
 const ACTIVE_TICKS: u32 = 1;
-/// After a read from the disk, it stays active for this many ticks, and so keeps what it has read ahead.
-const READING_TICKS: u32 = 3;
+/// After a read from the disk, a replica stays active for this many ticks, and so keeps what it has read ahead.
+pub const READING_TICKS: u32 = 3;
 /// The limits for [`GroupCore::is_quick`]. At these, no event takes more than milliseconds.
 const QUICK_SNAPSHOT_BYTES_MAX: u64 = 64 << 10;
 const QUICK_ENTRIES_MAX: u64 = 8;

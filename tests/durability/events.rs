@@ -195,9 +195,13 @@ fn each_action_is_published_once_with_its_user() {
         r#"set_parameter -p v shovel s {"src-uri":"amqp:///v","src-queue":"a","dest-uri":"amqp:///v","dest-queue":"b"}"#,
     );
     events.await_all("vhost.created name=v\nshovel.worker.status vhost=v name=s status=running");
+    ctl(&cluster, 0, r#"set_parameter -p v federation-upstream up {"uri":"amqp:///v","queue":"b"}"#);
+    ctl(&cluster, 0, r#"set_policy -p v f ^a$ {"federation-upstream":"up"}"#);
+    events.await_all("federation.link.status vhost=v upstream=up type=queue queue=a status=running");
     ctl(&cluster, 0, "delete_vhost v");
     events.await_all(
-        "vhost.deleted name=v\nqueue.deleted vhost=v name=a by=rmq-cli\nshovel.worker.removed name=s status=",
+        "vhost.deleted name=v\nqueue.deleted vhost=v name=a by=rmq-cli\nshovel.worker.removed name=s status=
+        federation.link.removed vhost=v upstream=up",
     );
     cluster.finish();
 }

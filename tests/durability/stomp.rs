@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 use std::io::Write as _;
 use std::net::Shutdown;
 
-use warren_tests::amqp::PATIENCE;
+use warren_tests::amqp::{PATIENCE, Socket};
+use warren_tests::certificates::Authority;
 use warren_tests::cluster::{Cluster, await_some};
 use warren_tests::stomp::{Client, Frame, encode};
 
@@ -122,6 +123,39 @@ fn the_options_are_obeyed() {
         assert!(client.receive().is_none());
     }
     await_rows(&cluster, "list_queues -p own name messages", "a/b 2");
+    cluster.finish();
+}
+
+#[test]
+fn a_certificate_logs_in_only_the_user_that_it_names() {
+    let mut cluster = Cluster::prepare(&[]);
+    cluster.prepare_single();
+    let authority = Authority::new(cluster.path(0).join("tls"));
+    for (label, name) in [("node", "node"), ("known", "ann"), ("unknown", "nobody")] {
+        authority.issue(label, name);
+    }
+    let files = crate::tls::files(&authority, "", "node");
+    cluster.configure(0, "tls", &format!("{files}\nverify_peer = true\ncert_login_from = 'common_name'"));
+    let listener = format!("tls_listen = [{:?}]", cluster.tls_address(0));
+    cluster.configure(0, "stomp", &format!("{listener}\ncert_login = true\nallow_anonymous = false"));
+    cluster.start_node(0);
+    ctl(&cluster, "add_user ann secret");
+    ctl(&cluster, "set_permissions ann .* .* .*");
+
+    let connect = |label, headers: &str, expected: &str| {
+        let mut socket = Socket::dial_to(&cluster.tls_address(0)).with_tls(authority.client(label));
+        socket.send(&encode(&format!("CONNECT  accept-version:1.2{headers}")));
+        assert_eq!(socket.exactly(expected.len(), PATIENCE), Some(expected.into()), "{label:?}{headers}");
+        socket
+    };
+    let _known = connect(Some("known"), "", "CONNECTED\n");
+    await_rows(&cluster, "list_connections user ssl", "ann true");
+    // Refusals are answered late, so these wait together.
+    std::thread::scope(|scope| {
+        for (label, headers) in [(Some("unknown"), ""), (None, ""), (Some("known"), "  login:guest")] {
+            scope.spawn(move || drop(connect(label, headers, "ERROR\n")));
+        }
+    });
     cluster.finish();
 }
 

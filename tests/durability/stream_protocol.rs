@@ -5,7 +5,8 @@ use warren_tests::amqp::wire::Table;
 use warren_tests::cluster::{Cluster, NODES, PATIENCE, await_some};
 use warren_tests::stream::{At, Client, Code, Incoming, Reader, Writer, client, key};
 
-use crate::counts::{get, spawn};
+use crate::counts::{get, metrics_address, spawn};
+use crate::http_rules::ask;
 use crate::stomp::{await_rows, ctl};
 
 const STREAM: &str = "log";
@@ -106,6 +107,10 @@ fn a_follower_reads_the_backlog_for_its_own_node() {
         let queue = get(&cluster, 0, &format!("queues/%2F/{STREAM}"));
         (queue["message_stats"]["deliver"].as_u64() > Some(BACKLOG)).then_some(()).ok_or_else(|| queue.to_string())
     });
+    let metrics = ask(&metrics_address(&cluster, 1), "GET /metrics", "host: node", "");
+    let local =
+        metrics.lines().find_map(|line| line.strip_prefix("warren_stream_local_deliveries_total ")?.parse().ok());
+    assert!(local >= Some(BACKLOG), "{metrics}");
     cluster.finish();
 }
 
@@ -148,6 +153,7 @@ fn a_groups_next_member_goes_on_where_the_last_one_has_stopped() {
     first.flush();
     take_over(&mut second, 100);
     await_rows(&cluster, "list_stream_consumers active", "false,true");
+    await_rows(&cluster, "list_consumers active", "false,true");
 
     client::store_offset(&mut second.out, "app", partition, 200);
     assert_eq!(second.query(key::QUERY_OFFSET, "app", partition), 200);

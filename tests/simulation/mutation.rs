@@ -7,7 +7,7 @@ use warren_cluster::log::Write;
 use warren_cluster::log::bodies::Change;
 use warren_cluster::machine::Meta;
 use warren_codec::amqp091::{Method, Value};
-use warren_directory::directory::Inbound;
+use warren_directory::directory::{Inbound, SessionEvent};
 use warren_machines::base::AnyMachine;
 use warren_machines::metadata::{self, GROUP};
 use warren_mqtt::codec::{Code, Packet, Qos};
@@ -17,6 +17,8 @@ use warren_proto::record::{
 use warren_proto::transport::{RepairMessage, repair_message};
 use warren_replicas::queue::transient::TransientQueue;
 use warren_replicas::replicas::exchange::Update;
+
+use crate::boxes::Letter;
 
 /// An injected bug.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -215,9 +217,11 @@ pub(crate) enum Mutation {
     ForgetsProducer,
     /// A group activates its next member before the last one has stepped down.
     SkipsStepDown,
+    /// A stream's follower begins one message too far, and says that it has left out nothing.
+    SkipsLocally,
 }
 
-pub(crate) const ALL: [Mutation; 97] = [
+pub(crate) const ALL: [Mutation; 98] = [
     Mutation::NeverSyncs,
     Mutation::ForgetsVote,
     Mutation::ForgetsTail,
@@ -315,6 +319,7 @@ pub(crate) const ALL: [Mutation; 97] = [
     Mutation::CommitsAbort,
     Mutation::ForgetsProducer,
     Mutation::SkipsStepDown,
+    Mutation::SkipsLocally,
 ];
 
 /// A queue's declaration with another value of an argument that it has.
@@ -371,7 +376,7 @@ impl Mutation {
             | Self::KeepsRetainFlag => crate::devices::FIRST_SEED,
             Self::AnswersCommitAtOnce => crate::client::stomp::FIRST_SEED + 8,
             Self::CommitsAbort => crate::client::stomp::FIRST_SEED,
-            Self::ForgetsProducer | Self::SkipsStepDown => crate::client::stream::FIRST_SEED,
+            Self::ForgetsProducer | Self::SkipsStepDown | Self::SkipsLocally => crate::client::stream::FIRST_SEED,
             _ => 1,
         }
     }
@@ -478,6 +483,21 @@ impl Mutation {
                 _ => {}
             }
         }
+    }
+
+    /// Applies a mutation to what a session and a stream's follower on its node tell each other.
+    pub(crate) fn spoil_local_read(mutation: Option<Self>, mut letter: Letter) -> Letter {
+        match (mutation, &mut letter) {
+            (Some(Self::SkipsLocally), Letter::Inbound(Inbound::Resync(request))) => {
+                request.local.iter_mut().for_each(|asked| asked.offset = asked.offset.map(|offset| offset + 1));
+            }
+            // Only a follower gives no credit.
+            (Some(Self::SkipsLocally), Letter::Session(SessionEvent::Events(events))) if events.credit == 0 => {
+                events.deliveries.iter_mut().for_each(|delivery| delivery.get_seq = 0);
+            }
+            _ => {}
+        }
+        letter
     }
 
     /// Applies this mutation to a device's packet for a node. Returns what the node makes of it.

@@ -581,7 +581,7 @@ impl World {
             let (number, delay) = (process.number, self.pace.from(1, 30));
             self.after(delay, Event::Wake(id, number, target));
         }
-        let Some(letter) = letter else { return };
+        let Some(letter) = letter.map(|letter| Mutation::spoil_local_read(self.mutation, letter)) else { return };
         let letter = match (target, letter) {
             (Target::Session(key), Letter::Session(event)) => return self.turn(id, key, Turn::Event(event)),
             (Target::Queue(group), letter @ Letter::Wake(_)) => {

@@ -28,7 +28,7 @@ pub use self::index::{Span, Stream};
 use self::names::Names;
 use crate::base::backup::BackupReader;
 use crate::base::snapshot::{Error, Positions, Reader, Writer, ensure};
-use crate::base::{AnyMachine, Arrival, Base, Effect, Leaving, Rules, Stats, joined};
+use crate::base::{AnyMachine, Arrival, Base, ConsumerRow, Effect, Leaving, Rules, Stats, joined};
 
 /// The state of one stream.
 #[derive(Clone, Debug)]
@@ -223,6 +223,11 @@ impl Rules for StreamMachine {
 
     fn held(&self) -> Vec<Range<u64>> {
         joined(self.stream.live())
+    }
+
+    fn is_consumer_active(&self, row: &ConsumerRow<'_>) -> bool {
+        let group = row.attach.member.as_ref().and_then(|member| self.groups.by_name.get(&member.group));
+        group.is_none_or(|group| group.active == Some((row.session, row.attach.consumer)))
     }
 
     fn numbers(&self) -> Range<u64> {

@@ -11,7 +11,7 @@ use warren_proto::record::{Command, NumberRange, Outcome, SessionId, Speculation
 
 use super::backup::BackupReader;
 use super::snapshot::{self, Positions, Reader, Writer};
-use super::{AnyMachine, Base, Config, Details, Effect, Listed, LogRef, Stats, joined};
+use super::{AnyMachine, Base, Config, ConsumerRow, Details, Effect, Listed, LogRef, Stats, joined};
 
 /// A message in the entry that is being applied.
 #[derive(Clone, Copy)]
@@ -221,6 +221,11 @@ pub trait Rules: Any + Debug + Send + Sync {
     /// At most `count` messages from the number `from` on, ascending.
     fn list(&self, from: u64, count: usize) -> Vec<Listed> {
         Vec::new()
+    }
+
+    /// False for a consumer that waits until it is the single active one.
+    fn is_consumer_active(&self, row: &ConsumerRow<'_>) -> bool {
+        row.is_active
     }
 
     /// The numbers that messages may have.

@@ -21,6 +21,7 @@ pub struct Metrics {
     pub(crate) mailbox_full: IntCounter,
     pub throttled_proposals: IntCounter,
     pub early_deliveries: IntCounter,
+    pub local_deliveries: IntCounter,
     pub(crate) ended_turns: IntCounter,
     pub lost_entries: IntCounter,
     pub lost_messages: IntCounter,
@@ -70,6 +71,10 @@ impl Metrics {
             early_deliveries: counter(
                 "warren_early_deliveries_total",
                 "Deliveries that did not wait for the commit of what had caused them",
+            ),
+            local_deliveries: counter(
+                "warren_stream_local_deliveries_total",
+                "Messages that readers of streams have got from a follower on their own node",
             ),
             ended_turns: counter(
                 "warren_ended_turns_total",

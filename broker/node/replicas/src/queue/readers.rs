@@ -36,7 +36,7 @@ use warren_proto::queue::{self, Attach, Resync};
 use warren_proto::record::{Command, MessageTimes, SessionId, system};
 
 use self::chunks::Chunk;
-use self::local::{Source, Waiting};
+use self::local::{Mode, Waiting};
 use super::replica::QueueReplica;
 use super::{Driver, browse};
 
@@ -95,7 +95,7 @@ type OpenBundle = ((u64, u32), Unpacker);
 #[derive(Debug)]
 struct Reader {
     key: Key,
-    source: Source,
+    mode: Mode,
     /// Its index in [`Readers::lines`].
     line: usize,
     /// See [`Attach::chunk_bytes`].
@@ -272,7 +272,7 @@ impl Driver for Readers {
     }
 
     fn has_state(&self) -> bool {
-        self.readers.values().any(|reader| reader.source != Source::Ended)
+        self.readers.values().any(|reader| reader.mode != Mode::Ended)
     }
 
     fn awaits_turn(&self) -> bool {
@@ -286,7 +286,7 @@ impl Driver for Readers {
     /// Applies a session's request: sets the position and credit of its readers.
     fn on_resync(&mut self, request: &Resync, machine: &dyn MessageMachine) {
         for asked in &request.consumers {
-            self.grant((request.session(), request.number), asked, Source::Leader, machine);
+            self.grant((request.session(), request.number), asked, Mode::Leader, machine);
         }
         self.forget_detached(machine);
     }
@@ -336,7 +336,7 @@ impl Readers {
         &mut self,
         (session, number): (SessionId, u64),
         asked: &queue::ResyncConsumer,
-        source: Source,
+        mode: Mode,
         machine: &dyn MessageMachine,
     ) -> bool {
         let key = (session, asked.consumer);
@@ -344,7 +344,7 @@ impl Readers {
             return false;
         };
         // A reader that comes to the leader begins again, even if this replica has read for it as a follower.
-        let known = self.readers.get_mut(&key).filter(|reader| source != Source::Leader || reader.source == source);
+        let known = self.readers.get_mut(&key).filter(|reader| mode != Mode::Leader || reader.mode == mode);
         match known {
             // The session does not repeat credit that was confirmed, so a late copy of a request must not undo that.
             Some(reader) if asked.credit_only || number < reader.request => {
@@ -360,7 +360,7 @@ impl Readers {
                 let filter = Filter::of(attach);
                 let reader = Reader {
                     key,
-                    source,
+                    mode,
                     line: if filter.as_ref().is_some_and(|filter| filter.expressions.is_some()) { SLOW } else { PLAIN },
                     chunk_bytes: attach.chunk_bytes as usize,
                     next: asked.next,
@@ -485,7 +485,7 @@ impl Readers {
             if served == Poll::Ready(false) {
                 reader.end_local_read(&mut deliver);
             }
-            if served != Poll::Ready(false) || reader.source == Source::Ended {
+            if served != Poll::Ready(false) || reader.mode == Mode::Ended {
                 self.readers.insert(key, reader);
             }
             self.lines[line].last_session = Some(key.0);
@@ -597,7 +597,7 @@ impl Readers {
             Ok((payload, is_match)) => {
                 (reader.position, cost) = (seq + 1, cost + payload.len());
                 if is_match {
-                    self.delivered += u64::from(reader.source == Source::Leader);
+                    self.delivered += u64::from(reader.mode == Mode::Leader);
                     deliver(reader.delivery(seq..seq + 1, payload.len()), payload);
                 }
             }
@@ -697,7 +697,7 @@ impl Reader {
     }
 
     fn has_credit(&self) -> bool {
-        self.next <= self.delivery_max && self.bytes < self.bytes_max && self.source != Source::Ended
+        self.next <= self.delivery_max && self.bytes < self.bytes_max && self.mode != Mode::Ended
     }
 
     /// Whether the reader has credit, and the stream has messages from its position on. `next` is the stream's next

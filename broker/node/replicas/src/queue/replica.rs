@@ -12,7 +12,7 @@ use std::task::Poll;
 
 use bytes::Bytes;
 use warren_cluster::group::shell::{GroupShell, Io, Output};
-use warren_cluster::group::{Error, Event, GroupCore, Payload, Role};
+use warren_cluster::group::{Error, Event, GroupCore, Payload, READING_TICKS, Role};
 use warren_cluster::{GroupId, NodeId};
 use warren_directory::budget::NodeMemory;
 use warren_directory::directory::{Directory, Inbound, LeaderEpoch, leader_is};
@@ -61,8 +61,6 @@ mod sessions;
 /// How many resync requests are kept until this replica can answer them as the leader. A session repeats a request that
 /// is not answered.
 const RESYNCS_MAX: usize = 4_096;
-/// For how many ticks after a local read a follower keeps its caches, and with them what it has read ahead.
-const READING_TICKS: u8 = 3;
 
 /// One replica of a durable queue.
 pub struct QueueReplica {
@@ -78,8 +76,8 @@ pub struct QueueReplica {
     credit: Credit,
     driver: Box<dyn Driver>,
     new_driver: fn() -> Box<dyn Driver>,
-    /// What is left of [`READING_TICKS`].
-    reading_ticks: u8,
+    /// What is left of [`READING_TICKS`] since the last local read. The group counts them only for a leader.
+    reading_ticks: u32,
     /// Resync requests that wait until this replica is the leader.
     pending_resyncs: Vec<queue::Resync>,
     role: Role,

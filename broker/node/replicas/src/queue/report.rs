@@ -54,7 +54,7 @@ pub(super) fn describe(machine: &dyn MessageMachine, utilisation: f64) -> Replic
         exclusive: row.attach.exclusive,
         prefetch: row.attach.prefetch,
         lacks_link_credit: row.attach.upto.is_some() && !row.has_credit,
-        waits: !row.is_active,
+        waits: !machine.is_consumer_active(&row),
         unsettled: row.unsettled,
         arguments: row.attach.arguments.to_vec(),
     });

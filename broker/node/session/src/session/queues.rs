@@ -8,6 +8,7 @@ use bytes::Bytes;
 use rustc_hash::FxHashMap;
 use warren_directory::budget::HeldMemory;
 use warren_directory::directory::{Directory, FANOUT_WIDTH, Inbound, Leader, NotSent, SessionEvent};
+use warren_directory::metrics::METRICS;
 use warren_machines::client::{QueueClient, QueueNotice, Share};
 use warren_machines::metadata::View;
 use warren_proto::queue::Resync;
@@ -608,6 +609,7 @@ impl BatchSender for Leaders {
 
     fn resync(&mut self, group: u64, mut request: Resync) {
         let directory = Arc::clone(&self.directory);
+        METRICS.local_deliveries.inc_by(request.delivered_locally);
         if let Some(local) = request.take_local() {
             directory.deliver(group, Inbound::Resync(local));
         }

@@ -10,7 +10,7 @@ use warren_model::message::bundle::{self, Entry};
 use warren_model::message::format::is_bundle;
 use warren_proto::record::{ChunkHead, MessageTimes, Stored};
 
-use super::{Cursor, DecodedEntry, Filter, MESSAGE_COST, Reader, Readers, Source};
+use super::{Cursor, DecodedEntry, Filter, MESSAGE_COST, Mode, Reader, Readers};
 
 /// Clients take a chunk's time for that of all its messages, so none of them is newer by more than this.
 const TIME_SPREAD_MS: u64 = 100;
@@ -112,7 +112,7 @@ impl Readers {
         let Chunk { head, wanted, mut payload } = std::mem::take(chunk);
         if !payload.is_empty() {
             head.write(&mut payload);
-            self.delivered += u64::from(head.messages) * u64::from(reader.source == Source::Leader);
+            self.delivered += u64::from(head.messages) * u64::from(reader.mode == Mode::Leader);
             deliver(reader.delivery(wanted..head.end(), payload.len()), payload.freeze());
         }
     }

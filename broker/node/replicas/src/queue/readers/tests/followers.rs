@@ -51,3 +51,27 @@ fn a_reader_leaves_a_follower_that_is_silent() {
     world.exchange();
     assert_eq!(world.got.len(), 30);
 }
+
+#[test]
+fn a_reader_goes_on_at_the_leader_where_the_follower_cannot_read() {
+    let (mut world, mut log) = (beside_follower(At::First(true)), Log::new(Config::default()));
+    follow(&world.log, .., &mut log);
+    log.entries.remove(&3);
+    world.exchange();
+    assert_eq!(world.work_locally(Some(&mut log)), 14);
+    world.exchange();
+    assert_eq!((&world.got, world.readers.delivered), (&Vec::from_iter(0..30), 16));
+}
+
+#[test]
+fn a_follower_forgets_a_request_whose_consumer_it_does_not_come_to_know_in_time() {
+    let (mut world, mut log) = (beside_follower(At::First(true)), Log::new(Config::default()));
+    let attached = world.log.index;
+    follow(&world.log, ..attached, &mut log);
+    world.exchange();
+    world.now_ms += local::WAIT_MS;
+    world.work_locally(Some(&mut log));
+    follow(&world.log, attached.., &mut log);
+    assert_eq!(world.work_locally(Some(&mut log)), 0);
+    world.finish(0);
+}

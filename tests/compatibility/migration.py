@@ -138,7 +138,7 @@ class Shop:
     def __init__(self, old):
         self.old, self.is_slow, self.pause_s = old, True, 0
         self.confirmed, self.received = collections.defaultdict(set), collections.defaultdict(collections.Counter)
-        self.counts, self.last, self.faults, self.unordered = collections.Counter(), {}, [], set()
+        self.counts, self.last, self.faults, self.unordered, self.originals = collections.Counter(), {}, [], set(), set()
 
     def fill(self, messages, size):
         old = self.old
@@ -202,8 +202,11 @@ class Shop:
             if is_late and not (queue == SINGLE and method.redelivered):
                 self.unordered.add(queue)
             self.last[queue, series] = int(number)
-        elif not method.redelivered:
+        # Of two consumers, one may take the repeat before the other, whose connection is closing, takes the original.
+        elif not method.redelivered and (queue != SINGLE or body in self.originals):
             self.faults.append("%s in %s is repeated without the flag" % (body, queue))
+        if queue == SINGLE and not method.redelivered:
+            self.originals.add(body)
         self.received[queue][body] += 1
         return channel.basic_ack(method.delivery_tag)
 

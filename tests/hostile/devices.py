@@ -6,7 +6,7 @@ import select
 import struct
 
 import amqp
-from attacks import case, expects, flood, strangers, until
+from attacks import case, expects, flood, stay, strangers, until
 from attacks10 import damaged
 from nodes import MQTT, WEBSOCKET
 
@@ -131,6 +131,17 @@ def mqtt_packets_never_end(end, me):
         for ready in select.select([], [one for one, rest in rests.items() if rest], [], 0.1)[1]:
             rests[ready] = rests[ready][ready.send(rests[ready]) :]
             amqp.see("some sent" if rests[ready] else "all sent")
+
+
+@case
+@expects("stayed")
+def mqtt_clients_stop_one_byte_after_a_large_packet(end, me):
+    """That byte must not keep the packet's buffer in memory."""
+    devices = [Device() for _ in range(15)]
+    for device in devices:
+        device.call(publish("none", bytes(15 << 20), 1) + PING[:1], "puback")
+    amqp.see("stayed")
+    stay(end)
 
 
 @case

@@ -93,6 +93,18 @@ def stomp_transactions_and_frames_never_end(end, me):
             amqp.see("flooded")
 
 
+@case
+@expects("stayed")
+def stomp_clients_stop_one_byte_after_a_large_frame(end, me):
+    """That byte must not keep the frame's buffer in memory."""
+    send = frame("SEND", b"x" * 4_000_000, destination="/topic/none", receipt=1)
+    clients = [Client() for _ in range(80)]
+    for client in clients:
+        client.call(send + b"S")
+    amqp.see("stayed")
+    stay(end)
+
+
 @with_messages(1000, 250_000)
 @expects("MESSAGE", "flooded")
 def stomp_clients_read_neither_messages_nor_receipts(end, me):

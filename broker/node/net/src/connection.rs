@@ -116,6 +116,8 @@ struct ConnectionActor {
     gate: Rc<Gate>,
     /// Received bytes that the core has not handled yet.
     input: BytesMut,
+    /// The most bytes that `input` has held since it was shrunk.
+    input_len_peak: usize,
     /// Size of the next read.
     read_len: usize,
     /// The last read has found the socket closed.
@@ -171,6 +173,7 @@ pub(crate) fn start(port: Arc<Port>, accepted: Accepted) -> io::Result<()> {
             socket: Some(Layered { stream: socket, layers }),
             gate,
             input: BytesMut::new(),
+            input_len_peak: 0,
             read_len: READ_MIN,
             is_input_over: false,
             is_output_over: false,
@@ -325,7 +328,7 @@ impl ConnectionActor {
         self.gate.set_busy(total >= READ_BULK || (has_layers && socket.readiness().is_some()));
         if total > 0 {
             self.choose_protocol();
-            self.core.receive(&mut self.input, total);
+            self.receive(total);
         }
         // A quiet client keeps no buffer.
         if self.input.is_empty() && self.read_len == READ_MIN {
@@ -334,6 +337,23 @@ impl ConnectionActor {
         self.is_input_over = is_lost;
         if self.has_handled_all_input() {
             self.lose();
+        }
+    }
+
+    /// Gives the input to the protocol. `read` of its bytes are new.
+    fn receive(&mut self, read: usize) {
+        self.input_len_peak = self.input_len_peak.max(self.input.len());
+        self.core.receive(&mut self.input, read);
+        // Only a large frame needs more room than reads do. The buffer for those is kept until the next tick.
+        if self.input_len_peak > 2 * READ_MAX {
+            self.shrink_input();
+        }
+    }
+
+    /// Frees the buffer if most of it is unused. Budgets only count the bytes that are left, so those must not keep it.
+    fn shrink_input(&mut self) {
+        if self.input.len() <= self.input_len_peak / 2 {
+            (self.input, self.input_len_peak) = (BytesMut::from(&self.input[..]), self.input.len());
         }
     }
 
@@ -414,9 +434,7 @@ impl ConnectionActor {
         let delay = Duration::from_millis(due_ms.saturating_sub(self.host.now_ms()).max(1));
         let handle = context.run_later(delay, |actor, context| {
             actor.timer = None;
-            if actor.input.is_empty() {
-                actor.input = BytesMut::new();
-            }
+            actor.shrink_input();
             actor.contained(context, |actor, context| {
                 actor.host.leaders.on_tick(actor.host.now_ms());
                 actor.begin(context);
@@ -448,7 +466,7 @@ impl StreamHandler<()> for ConnectionActor {
         self.contained(context, |actor, context| {
             actor.begin(context);
             if actor.core.has_unfinished_work() {
-                actor.core.receive(&mut actor.input, 0);
+                actor.receive(0);
             } else {
                 actor.read();
             }

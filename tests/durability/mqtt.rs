@@ -1,7 +1,6 @@
 //! MQTT's sessions, retained messages and wills outlive nodes, restarts and backups, and its clients use every login.
 
 use warren_tests::amqp::Socket;
-use warren_tests::certificates::Authority;
 use warren_tests::cluster::{Cluster, PATIENCE, await_some};
 use warren_tests::mqtt::{
     Client, Code, Connect, Packet, Properties, Publish, Version, clean, message, persistent, text,
@@ -268,14 +267,8 @@ fn a_fleet_changes_the_metadata_less_often_than_it_has_devices() {
 fn a_certificate_and_a_token_log_in_and_the_token_expires() {
     let mut cluster = Cluster::prepare(&[("WARREN_AUTH_BACKENDS", "oauth2,internal")]);
     cluster.prepare_single();
-    let (authority, key) = (Authority::new(cluster.path(0).join("tls")), Key::new("k", "ES256"));
-    for (label, name) in [("node", "node"), ("known", "guest"), ("unknown", "nobody")] {
-        authority.issue(label, name);
-    }
-    let files = crate::tls::files(&authority, "", "node");
-    cluster.configure(0, "tls", &format!("{files}\nverify_peer = true\ncert_login_from = 'common_name'"));
-    let listener = format!("tls_listen = [{:?}]", cluster.tls_address(0));
-    cluster.configure(0, "mqtt", &format!("{listener}\ncert_login = true\nallow_anonymous = false"));
+    let authority = crate::tls::configure_certificate_logins(&cluster, "mqtt", "guest");
+    let key = Key::new("k", "ES256");
     let keys = format!("inline_keys = '{{\"k\": {}}}'", key.jwk());
     cluster.configure(0, "oauth2", &format!("resource_server_id = 'rabbitmq'\n{keys}"));
     cluster.start_node(0);

@@ -5,7 +5,6 @@ use std::io::Write as _;
 use std::net::Shutdown;
 
 use warren_tests::amqp::{PATIENCE, Socket};
-use warren_tests::certificates::Authority;
 use warren_tests::cluster::{Cluster, await_some};
 use warren_tests::stomp::{Client, Frame, encode};
 
@@ -130,14 +129,7 @@ fn the_options_are_obeyed() {
 fn a_certificate_logs_in_only_the_user_that_it_names() {
     let mut cluster = Cluster::prepare(&[]);
     cluster.prepare_single();
-    let authority = Authority::new(cluster.path(0).join("tls"));
-    for (label, name) in [("node", "node"), ("known", "ann"), ("unknown", "nobody")] {
-        authority.issue(label, name);
-    }
-    let files = crate::tls::files(&authority, "", "node");
-    cluster.configure(0, "tls", &format!("{files}\nverify_peer = true\ncert_login_from = 'common_name'"));
-    let listener = format!("tls_listen = [{:?}]", cluster.tls_address(0));
-    cluster.configure(0, "stomp", &format!("{listener}\ncert_login = true\nallow_anonymous = false"));
+    let authority = crate::tls::configure_certificate_logins(&cluster, "stomp", "ann");
     cluster.start_node(0);
     ctl(&cluster, "add_user ann secret");
     ctl(&cluster, "set_permissions ann .* .* .*");

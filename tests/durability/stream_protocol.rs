@@ -153,7 +153,7 @@ fn a_groups_next_member_goes_on_where_the_last_one_has_stopped() {
     first.flush();
     take_over(&mut second, 100);
     await_rows(&cluster, "list_stream_consumers active", "false,true");
-    await_rows(&cluster, "list_consumers active", "false,true");
+    await_rows(&cluster, "list_consumers active activity_status", "false waiting,true single_active");
 
     client::store_offset(&mut second.out, "app", partition, 200);
     assert_eq!(second.query(key::QUERY_OFFSET, "app", partition), 200);

@@ -12,13 +12,26 @@ use warren_tests::certificates::Authority;
 use warren_tests::cluster::{Cluster, NODES, PATIENCE, await_some, name};
 
 /// The configuration lines for the certificate, key and CA files.
-pub(crate) fn files(authority: &Authority, prefix: &str, label: &str) -> String {
+fn files(authority: &Authority, prefix: &str, label: &str) -> String {
     format!(
         "{prefix}cert_file = {:?}\n{prefix}key_file = {:?}\n{prefix}ca_file = {:?}",
         authority.file(&format!("{label}.pem")),
         authority.file(&format!("{label}.key")),
         authority.file("ca.pem"),
     )
+}
+
+/// Gives node 0 a TLS port for a protocol, with logins by certificate. The certificate `known` names `user`, and `unknown` no user.
+pub(crate) fn configure_certificate_logins(cluster: &Cluster, protocol: &str, user: &str) -> Authority {
+    let authority = Authority::new(cluster.path(0).join("tls"));
+    for (label, name) in [("node", "node"), ("known", user), ("unknown", "nobody")] {
+        authority.issue(label, name);
+    }
+    let files = files(&authority, "", "node");
+    cluster.configure(0, "tls", &format!("{files}\nverify_peer = true\ncert_login_from = 'common_name'"));
+    let listener = format!("tls_listen = [{:?}]", cluster.tls_address(0));
+    cluster.configure(0, protocol, &format!("{listener}\ncert_login = true\nallow_anonymous = false"));
+    authority
 }
 
 /// Connects to a node's TLS port.

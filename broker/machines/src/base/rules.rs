@@ -225,7 +225,7 @@ pub trait Rules: Any + Debug + Send + Sync {
 
     /// False for a consumer that waits until it is the single active one.
     fn is_consumer_active(&self, row: &ConsumerRow<'_>) -> bool {
-        row.is_active
+        !row.is_standby
     }
 
     /// The numbers that messages may have.

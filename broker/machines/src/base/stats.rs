@@ -104,8 +104,8 @@ pub struct ConsumerRow<'a> {
     pub unsettled: u64,
     /// Whether the consumer could get a message now.
     pub has_credit: bool,
-    /// False if the queue has a single active consumer and this is not it.
-    pub is_active: bool,
+    /// Whether the whole queue has a single active consumer, and this is not it.
+    pub(crate) is_standby: bool,
 }
 
 /// Statistics that need a pass over the queue's messages.
@@ -143,7 +143,7 @@ impl Base {
                 attach: &consumer.attach,
                 unsettled: consumer.unsettled,
                 has_credit: consumer.has_credit(),
-                is_active: !consumer.is_standby,
+                is_standby: consumer.is_standby,
             }
         })
     }

@@ -190,7 +190,7 @@ fn check_limits(machine: &QueueMachine, seqs: &BTreeSet<u64>) {
         assert!(machine.next_timeout_ms > 0 && machine.next_timeout_ms <= unacked.delivered_ms + timeout_ms);
     }
     if machine.base.config.settings.single_active_consumer {
-        let served = machine.base().consumers().filter(|consumer| consumer.is_active).count();
+        let served = machine.base().consumers().filter(|consumer| !consumer.is_standby).count();
         assert!(served <= 1);
         assert_eq!(machine.base.consumers.active().is_some(), machine.base.consumers.len() > 0);
     }

@@ -9,6 +9,7 @@ use serde_json::{Map, Value, json};
 use warren_admin_api::Arguments;
 use warren_directory::directory::Consumer;
 use warren_directory::statistics::{Reading, Spans};
+use warren_machines::metadata::Queue;
 use warren_model::types::Table;
 use warren_proto::record::SessionId;
 use warren_session::session::describe::{ChannelInfo, ConnectionInfo};
@@ -98,11 +99,12 @@ pub fn channel_fields(connection: &ConnectionInfo, channel: &ChannelInfo) -> Val
 }
 
 /// Also returns the consumer's arguments, which each front shows in its own way.
-pub fn consumer_fields(consumer: &Consumer) -> (Value, Table) {
+pub fn consumer_fields(queue: &Queue, consumer: &Consumer) -> (Value, Table) {
+    let is_single = queue.settings.single_active_consumer || consumer.is_member;
     let fields = json!({
         "consumer_tag": consumer.tag,
         "active": !consumer.waits,
-        "activity_status": if consumer.waits { "waiting" } else { "up" },
+        "activity_status": if consumer.waits { "waiting" } else if is_single { "single_active" } else { "up" },
         "ack_required": !consumer.no_ack,
         "exclusive": consumer.exclusive,
         "prefetch_count": consumer.prefetch,
@@ -202,7 +204,7 @@ impl Admin {
         for queue in catalog.queues(vhost) {
             let Some(leader) = replicas.get(&queue.group).and_then(|found| leader_of(found)) else { continue };
             for consumer in &leader.consumers {
-                let (mut row, arguments) = consumer_fields(consumer);
+                let (mut row, arguments) = consumer_fields(queue, consumer);
                 row["queue_name"] = queue.name.as_str().into();
                 row["channel_pid"] = self.consumer_pid(consumer).into();
                 row["arguments"] = json!(Arguments::from(&arguments));

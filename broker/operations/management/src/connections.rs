@@ -194,10 +194,7 @@ async fn items(api: &Api, catalog: &Catalog, connection: &ConnectionInfo, number
 
 /// One consumer of a queue.
 pub(super) fn consumer(api: &Api, queue: &Queue, consumer: &Consumer, client: Option<&ConnectionInfo>) -> Value {
-    let (mut row, arguments) = consumer_fields(consumer);
-    if queue.settings.single_active_consumer && !consumer.waits {
-        row["activity_status"] = "single_active".into();
-    }
+    let (mut row, arguments) = consumer_fields(queue, consumer);
     let own = arguments.get("x-consumer-timeout").and_then(|value| match value {
         warren_model::types::Value::I64(timeout_ms) => u64::try_from(*timeout_ms).ok(),
         warren_model::types::Value::I32(timeout_ms) => u64::try_from(*timeout_ms).ok(),

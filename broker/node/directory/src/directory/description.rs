@@ -178,6 +178,8 @@ pub struct Consumer {
     pub lacks_link_credit: bool,
     /// Whether another one is the single active consumer.
     pub waits: bool,
+    /// Whether it is a member of one of a stream's consumer groups.
+    pub is_member: bool,
     /// Deliveries that the consumer has not settled.
     pub unsettled: u64,
     /// The encoded table: a decoded one takes far more memory.

@@ -470,7 +470,10 @@ impl Readers {
             self.unpacker = reader.sub_entry.take().map(|kept| kept.0).or_else(|| self.unpacker.take());
             let served = self.serve(&mut reader, &mut chunk, log, &mut deliver);
             if let Some(open) = self.unpacker.take_if(|(_, unpacker)| unpacker.plain_bytes() > SUB_ENTRY_BYTES_MAX) {
-                let held = self.budget.as_ref().and_then(|budget| budget.take(open.1.memory()));
+                // Readers only fill the first half of the budget, so they cannot cost queues all of their early deliveries.
+                let take =
+                    |budget: &NodeMemory| budget.take(open.1.memory()).filter(|_| budget.used() <= budget.limit() / 2);
+                let held = self.budget.as_ref().and_then(take);
                 reader.sub_entry = held.map(|held| Box::new((open, held)));
             }
             self.send_chunk(&mut reader, &mut chunk, &mut deliver);

@@ -55,6 +55,7 @@ pub(super) fn describe(machine: &dyn MessageMachine, utilisation: f64) -> Replic
         prefetch: row.attach.prefetch,
         lacks_link_credit: row.attach.upto.is_some() && !row.has_credit,
         waits: !machine.is_consumer_active(&row),
+        is_member: row.attach.member.is_some(),
         unsettled: row.unsettled,
         arguments: row.attach.arguments.to_vec(),
     });

@@ -40,8 +40,8 @@ fn a_reader_gets_an_ordinary_sub_entry_in_one_turn_and_waits_for_the_shell_at_a_
 }
 
 #[test]
-fn a_large_sub_entry_is_kept_between_turns_only_within_the_budget() {
-    for (limit, is_kept) in [(1 << 20, true), (100 << 10, false)] {
+fn a_large_sub_entry_is_kept_between_turns_only_within_half_of_the_budget() {
+    for (limit, is_kept) in [(1 << 20, true), (512 << 10, false), (100 << 10, false)] {
         let (mut world, budget) = (World::new(Config::default(), At::First(true), &[], 200, 0), NodeMemory::new(limit));
         world.readers.budget = Some(budget.clone());
         world.log.append_sub_entries(&[300], 1_000);

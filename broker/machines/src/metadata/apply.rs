@@ -60,7 +60,7 @@ impl Catalog {
         let mut catalog = self.clone();
         let mut told = Vec::new();
         // Objects that the dry run creates can have any unused ids, because its catalog is never published.
-        let first = catalog.routing_version.max(catalog.groups.keys().next_back().copied().unwrap_or(0)) + 1;
+        let first = catalog.routing_version.max(catalog.last_group()) + 1;
         for (at, change) in changes.enumerate() {
             change.check_version(self.version()).map_err(|refusal| Box::new((at, refusal)))?;
             let edit = Edit { catalog: &mut catalog, out: &mut told, id: first + at as u64 * VHOST_IDS };

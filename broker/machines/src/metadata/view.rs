@@ -418,6 +418,11 @@ impl Catalog {
         self.groups.get(&group)
     }
 
+    /// The greatest id of a group, or 0. Queues that are declared later get greater ids.
+    pub fn last_group(&self) -> GroupId {
+        self.groups.keys().next_back().copied().unwrap_or(0)
+    }
+
     /// Whether a queue has this group, and was not deleted.
     pub fn has_queue(&self, group: GroupId) -> bool {
         self.groups.get(&group).is_some_and(|queue| !queue.is_ended())

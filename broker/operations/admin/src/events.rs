@@ -4,7 +4,6 @@
 //! has the full history except for its own downtime. A query merges the histories of all nodes.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::sync::Arc;
 use std::time::Duration;
 
 use serde_json::{Value, json};
@@ -193,11 +192,11 @@ impl Admin {
 
     /// Reports events, and chooses stand-ins, for as long as the node runs.
     pub async fn watch_events(self) {
-        let mut catalog = self.view.catalog();
-        let (mut seen, mut warnings, mut bridges) = (self.observe(&catalog), Warnings::default(), BTreeMap::new());
+        let mut seen = self.observe(&self.view.catalog());
+        let (mut warnings, mut bridges) = (Warnings::default(), BTreeMap::new());
         self.directory.statistics().take_queue_changes();
-        // The metadata at the latest polls, oldest first.
-        let mut catalogs: VecDeque<Arc<Catalog>> = VecDeque::new();
+        // The last group at each of the latest polls, oldest first.
+        let mut last_groups = VecDeque::from([self.view.catalog().last_group(); NEW_QUEUE_POLLS]);
         loop {
             tokio::time::sleep(INTERVAL).await;
             let current = self.view.catalog();
@@ -212,18 +211,16 @@ impl Admin {
             }
             let changes = self.directory.statistics().take_queue_changes();
             // A new queue's first election, which may take some seconds, is not reported.
-            let settled = catalogs.front().unwrap_or(&catalog);
-            let taken = changes.taken_over.iter().filter_map(|group| settled.queue_by_group(*group));
+            last_groups.push_back(current.last_group());
+            let last_settled = last_groups.pop_front().unwrap_or(0);
+            let taken = changes.taken_over.iter().filter(|group| **group <= last_settled);
+            let taken = taken.filter_map(|group| current.queue_by_group(*group));
             let taken = taken.map(|queue| queue.resource().to_string()).collect();
             if let Some(text) = took_over(&self.info.name, taken) {
                 self.report_event(Happening::own("leader", text), true);
             }
             self.note_lost_consumers(&changes.abandoned, &current);
             bridges = self.report_bridges(bridges, &current);
-            if catalogs.len() == NEW_QUEUE_POLLS {
-                catalogs.pop_front();
-            }
-            catalogs.push_back(std::mem::replace(&mut catalog, current));
             seen = now;
             self.choose_stand_ins().await;
         }

@@ -1,6 +1,7 @@
 //! The event exchange: what each action publishes, and the ends of connections when nodes die or drop events.
 
 use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
 
 use warren_tests::amqp::method::{
     BasicCancel, BasicConsume, ChannelClose, ChannelOpen, ExchangeDeclare, ExchangeDelete, QueuePurge,
@@ -233,6 +234,23 @@ fn the_connections_of_dead_nodes_are_reported_as_closed() {
     await_tracked(&cluster, 1);
     events.client.call(events.channel, &delete("events"));
     await_tracked(&cluster, 0);
+    cluster.finish();
+}
+
+#[test]
+fn a_new_leader_is_reported_once_its_queue_is_no_longer_new() {
+    let cluster = start();
+    let declared = Instant::now();
+    let mut events = Subscriber::new(&cluster.login(0), &["warren.leader"]);
+    let mut leader = 0;
+    let (event, _) = await_some("a new leader is reported", 2 * PATIENCE, || {
+        leader = (leader + 1) % NODES;
+        cluster.ctl(0, &["transfer_leadership", "events", &name(leader)])?;
+        events.client.get(events.channel, "events", true).ok_or_else(String::new)
+    });
+    assert!(declared.elapsed() > Duration::from_secs(9), "after {:?}", declared.elapsed());
+    let headers = format!("{:?}", event.content.properties().headers.map(|headers| text(&Value::Table(headers))));
+    assert!(headers.contains("now leads queue 'events'"), "{headers}");
     cluster.finish();
 }
 

@@ -13,6 +13,8 @@ pub const MESSAGE_GROUPS: u16 = 2;
 pub const EVENTS: u16 = 2;
 /// Adds bundles, names and consumer groups in streams, advertised addresses, and several changes of the metadata in one.
 pub const STREAM_PROTOCOL: u16 = 2;
+/// A queue with unique keys takes a replayed message although it has another one with the same key.
+pub const REPLAYED_DUPLICATES: u16 = 2;
 /// The newest version that this build supports. A new cluster begins with it.
 pub const LATEST: u16 = MESSAGE_GROUPS;
 /// For tests of rolling upgrades: a node that supports this version stands in for the next build. It applies such

@@ -155,6 +155,15 @@ pub fn bridge_note(stored: &Stored<'_>) -> Option<BridgeNote> {
     Annotations::decode(stored.annotations).ok()?.note
 }
 
+/// Whether an operator has replayed this message: into its present queue, or after one of its deaths.
+pub fn is_replayed(stored: &Stored<'_>) -> bool {
+    if stored.is_moved {
+        return true;
+    }
+    let annotations = Annotations::decode(stored.annotations).unwrap_or_default();
+    annotations.deaths.iter().any(|death| death.is_replayed)
+}
+
 /// Why the broker does not accept a message's properties.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{text}")]

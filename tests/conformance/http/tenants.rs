@@ -10,7 +10,7 @@ use warren_tests::amqp::wire::{Properties, Table, Value};
 use warren_tests::{amqp10, of};
 
 use super::{GUEST, ask, base64, get, lacks_tenant_rules, next, read, send, until};
-use crate::case::{Account, Case, bind, counts, ctl, durable, fill, until_ready, with};
+use crate::case::{Account, Case, bind, counts, ctl, ctl_refused, durable, fill, until_ready, with};
 
 /// A connection with the channel 1 to a virtual host of its own, and that host's name. `None` for RabbitMQ.
 fn begin(case: &Case) -> Option<(Client, String)> {
@@ -119,6 +119,69 @@ fn a_replay_does_not_count_as_a_consumer_and_a_refusal_duplicates_nothing() {
     assert_eq!(replay(&vhost, "source", plan), ("failed".to_owned(), 3));
     let left = ["source", "short", "refused"].map(|queue| counts(&mut client, 1, queue));
     assert_eq!(left, [(17, 0), (3, 0), (0, 0)]);
+}
+
+#[test]
+fn a_replayed_message_passes_through_the_queues_in_which_it_has_expired() {
+    let case = Case::new();
+    let Some((mut client, vhost)) = begin(&case) else {
+        return;
+    };
+    client.call(1, &durable("dead"));
+    for (queue, next) in [("work", "dead"), ("delay", "work")] {
+        let arguments = Table::from([
+            ("x-message-ttl", Value::I32(1)),
+            ("x-dead-letter-exchange", "".into()),
+            ("x-dead-letter-routing-key", next.into()),
+        ]);
+        client.call(1, &with(queue, "quorum", arguments));
+    }
+    fill(&mut client, "delay", &["job"]);
+    until_ready(&mut client, 1, "dead", 1);
+    assert_eq!(replay(&vhost, "dead", r#"{"to":"origin"}"#), ("done".to_owned(), 1));
+    until_ready(&mut client, 1, "dead", 1);
+}
+
+#[test]
+fn a_replayed_message_is_no_duplicate() {
+    let case = Case::new();
+    let Some((mut client, vhost)) = begin(&case) else {
+        return;
+    };
+    let unique = ("x-message-deduplication", Value::Bool(true));
+    client.call(1, &with("unique", "quorum", Table::from([unique.clone()])));
+    client.call(1, &with("timed", "quorum", Table::from([unique, ("x-cache-ttl", Value::I32(600_000))])));
+    client.call(1, &durable("source"));
+    let headers = Some(Table::from([("x-deduplication-header", "same")]));
+    let keyed = Properties { headers, ..Properties::persistent() };
+    for target in ["unique", "timed"] {
+        for queue in [target, "source", "source"] {
+            client.publish(1, "", queue, &keyed, b"job");
+        }
+        until_ready(&mut client, 1, target, 1);
+        until_ready(&mut client, 1, "source", 2);
+        let plan = json!({"to": "queue", "queue": target}).to_string();
+        assert_eq!(replay(&vhost, "source", &plan), ("done".to_owned(), 2));
+        assert_eq!(counts(&mut client, 1, target), (3, 0), "{target}");
+    }
+}
+
+#[test]
+fn the_command_returns_when_its_replay_has_ended_and_fails_if_messages_are_left() {
+    let case = Case::new();
+    let Some((mut client, vhost)) = begin(&case) else {
+        return;
+    };
+    client.call(1, &durable("source"));
+    client.call(1, &durable("target"));
+    fill(&mut client, "source", &["wanted", "other"].repeat(10));
+    let command = format!("replay_messages source -p {vhost} --user guest");
+    ctl(&format!("{command} --to-queue target --search wanted --per-second 10"));
+    assert_eq!(["source", "target"].map(|queue| counts(&mut client, 1, queue)), [(10, 0), (10, 0)]);
+
+    let refusal = ctl_refused(&format!("{command} --to-origin"));
+    assert!(refusal.contains("Some messages have no original queue"), "{refusal}");
+    assert_eq!(counts(&mut client, 1, "source"), (10, 0));
 }
 
 #[test]

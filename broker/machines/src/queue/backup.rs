@@ -1,6 +1,5 @@
 //! A queue's messages in a backup: see `base/backup.rs`. In a backup snapshot, unacked messages are ready.
 
-use warren_model::message::deduplication_key;
 use warren_proto::queue::Restore;
 use warren_proto::record::Exit;
 
@@ -73,11 +72,9 @@ impl QueueMachine {
     }
 
     /// Adds a message from a backup. Length limits do not refuse it, because the queue has accepted it before.
-    pub(super) fn take_back(&mut self, &Arrival { log_ref, payload, ref stored, .. }: &Arrival<'_>, state: &Restore) {
-        let key = match self.base.config.settings.has_unique_keys() {
-            true => deduplication_key(payload),
-            false => 0,
-        };
+    pub(super) fn take_back(&mut self, arrival: &Arrival<'_>, state: &Restore) {
+        let &Arrival { log_ref, payload, ref stored, .. } = arrival;
+        let key = self.unique_key(arrival);
         if key > 0 && self.attribute_index.has_key(key) {
             self.base.totals.diverted += 1;
             self.base.exits().remove(Leaving::Untracked(1), Exit::Duplicate);

@@ -4,6 +4,7 @@ use warren_model::amqp10::message::merge_annotations;
 use warren_model::message::{self, deduplication_key};
 use warren_proto::queue::Modify;
 use warren_proto::record::{Command, Exit, NumberRange, Origin, Outcome, Speculation, Stored, system};
+use warren_proto::version;
 
 use super::attribute_index::Attributes;
 use super::delayed::DelayedMessage;
@@ -39,6 +40,20 @@ impl From<Outcome> for Settlement {
 }
 
 impl QueueMachine {
+    /// The de-duplication key that an arriving message claims; 0 if it claims none. A replayed message does not claim a
+    /// key that is taken, because its original is gone once this queue has confirmed it.
+    #[inline]
+    pub(super) fn unique_key(&self, arrival: &Arrival<'_>) -> u128 {
+        if !self.base.config.settings.has_unique_keys() {
+            return 0;
+        }
+        let key = deduplication_key(arrival.payload);
+        let is_exempt = self.attribute_index.has_key(key)
+            && self.base.stamp().version >= version::REPLAYED_DUPLICATES
+            && message::is_replayed(&arrival.stored);
+        if is_exempt { 0 } else { key }
+    }
+
     /// Adds a published message, unless it is a duplicate. Returns false if the queue refuses it.
     #[inline]
     pub(super) fn take_in(&mut self, arrival: &Arrival<'_>) -> bool {
@@ -56,8 +71,7 @@ impl QueueMachine {
         // During a salvage, settled messages are still here. They must not keep out one that was confirmed.
         let is_salvaged = self.base.salvage_since.is_some();
         let is_dead_letter = message.dead_letter().is_some();
-        let mut key =
-            if self.base.config.settings.has_unique_keys() && !is_salvaged { deduplication_key(payload) } else { 0 };
+        let mut key = if is_salvaged { 0 } else { self.unique_key(arrival) };
         if key > 0 && self.attribute_index.has_key(key) {
             // During a handover the key may belong to a message that is expired or purged, and only waits for the end.
             let has_due = self.attribute_index.has_due(self.base.now_ms);

@@ -118,6 +118,7 @@ pub fn deaths_in(headers: &Table) -> Vec<Death> {
             expiration: field(table, "original-expiration"),
             last_time_ms: time_ms,
             last_exchange: field(table, "exchange")?,
+            is_replayed: false,
         })
     };
     let tables = headers.get(DEATHS).and_then(Value::as_array).unwrap_or_default();

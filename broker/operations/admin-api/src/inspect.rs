@@ -112,7 +112,7 @@ pub struct ReplayRow {
     pub total: u64,
     pub looked_at: u64,
     pub moved: u64,
-    /// Selected messages that stay in the queue because their target does not exist.
+    /// Selected messages that stay in the queue because their target does not exist, or might drop them.
     pub left: u64,
     /// Why the replay failed, or why messages stay in the queue.
     pub reason: String,

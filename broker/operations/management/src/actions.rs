@@ -6,6 +6,7 @@ use std::net::Ipv4Addr;
 use std::rc::Rc;
 
 use futures_util::future::LocalBoxFuture;
+use tokio::sync::oneshot;
 use warren_admin::actions::Receiver;
 use warren_admin_api::{Cause, Failure, Request, Rows};
 use warren_directory::contain::contain_future;
@@ -48,6 +49,7 @@ async fn perform(api: Rc<Api>, request: Request) -> Rows {
         login: Some(Login { user, account: None }),
         outlet: ChunkSink::default(),
     };
+    let mut replay_rx = None;
     let handler: LocalBoxFuture<'static, Handled> = match request.name("action") {
         "declare_queue" => Box::pin(queues::put(api.clone(), call)),
         "declare_exchange" => Box::pin(exchanges::put(api.clone(), call)),
@@ -55,12 +57,22 @@ async fn perform(api: Rc<Api>, request: Request) -> Rows {
         "declare_binding" => Box::pin(bindings::bind(api.clone(), call)),
         "delete_binding" => Box::pin(bindings::unbind_by_body(api.clone(), call)),
         "publish_message" => Box::pin(messages::publish(api.clone(), call)),
-        "replay_messages" => Box::pin(replay::begin(api.clone(), call)),
+        "replay_messages" => {
+            let (ended_tx, ended_rx) = oneshot::channel();
+            replay_rx = Some(ended_rx);
+            Box::pin(replay::begin_and_report(api.clone(), call, ended_tx))
+        }
         other => return Err(Failure::new(Cause::Usage, format!("the node does not understand the call: {other}"))),
     };
-    match outage::run(api, name.into(), handler).await {
-        Ok(answer) if answer.body.is_empty() => Ok(Vec::new()),
-        Ok(answer) => Ok(vec![String::from_utf8_lossy(&answer.body).into_owned()]),
-        Err(answer) => Err(answer.failure.map_or_else(Failure::unavailable, |failure| *failure)),
+    let answer = match outage::run(api, name.into(), handler).await {
+        Ok(answer) => answer,
+        Err(answer) => return Err(answer.failure.map_or_else(Failure::unavailable, |failure| *failure)),
+    };
+    if let Some(ended_rx) = replay_rx {
+        replay::await_end(ended_rx).await?;
     }
+    if answer.body.is_empty() {
+        return Ok(Vec::new());
+    }
+    Ok(vec![String::from_utf8_lossy(&answer.body).into_owned()])
 }

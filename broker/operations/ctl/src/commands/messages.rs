@@ -10,6 +10,9 @@ use crate::Exit;
 use crate::command::{Command, arg, command};
 use crate::plan::Plan;
 
+/// A day, because a replay with `--per-second` can take hours.
+const REPLAY_TIMEOUT_S: u64 = 24 * 3_600;
+
 pub(super) fn commands() -> Vec<Command> {
     vec![
         command("explain_queue <QUEUE>", "Explains why a queue's messages are or are not being delivered").rows(""),
@@ -61,7 +64,7 @@ pub(super) fn commands() -> Vec<Command> {
         .rows("routed"),
         action(
             "replay_messages QUEUE:<NAME>",
-            "Starts moving messages out of a queue, and prints the id of that replay",
+            "Moves messages out of a queue, waits until that is done, and prints the id of the replay",
         )
         .arg("--to-origin", "Moves the messages back to the queues that first dead-lettered them")
         .arg("--to-queue=QUEUE", "Moves the messages to this queue")
@@ -72,6 +75,7 @@ pub(super) fn commands() -> Vec<Command> {
         .arg("--digests=DIGESTS", "Only the messages with these digests, separated by commas")
         .typed("--limit=LIMIT", "At most this many messages", value_parser!(u64))
         .typed("--per-second=PER_SECOND", "At most this many messages per second", value_parser!(u64))
+        .timeout_s(REPLAY_TIMEOUT_S)
         .prepare(replay)
         .rows("id"),
         command("list_replays", "Running and recent replays of all virtual hosts, with their progress")

@@ -17,13 +17,15 @@ use std::collections::{BTreeMap, HashMap};
 use std::rc::Rc;
 
 use serde_json::{Map, Value, json};
+use tokio::sync::oneshot;
 use tokio::time::{Duration, Instant, sleep_until, timeout};
 use warren_admin::browse::{Contents, check_search, words};
-use warren_admin_api::{ReplayRow, ReplayState, Scan};
+use warren_admin_api::{Cause, Failure, ReplayRow, ReplayState, Scan};
 use warren_directory::clock;
 use warren_directory::contain::contain_future;
 use warren_machines::auth::{Caller, Principal};
 use warren_proto::record::Outcome as Settlement;
+use warren_proto::version;
 use warren_replicas::queue::Revived;
 use warren_session::internal::{Client, State};
 use warren_session::session::{self, Confirm, Reason, Refusal, Tags};
@@ -148,6 +150,25 @@ fn summary(mut fields: Fields) -> Result<Map<String, Value>, Response> {
 
 /// Starts a replay in the background and responds with its id.
 pub(crate) async fn begin(api: Rc<Api>, call: Call) -> Handled {
+    let (ended_tx, _) = oneshot::channel();
+    begin_and_report(api, call, ended_tx).await
+}
+
+/// Waits for the end of a replay. Fails unless every selected message has left the queue, so that a script does not go
+/// on to purge it.
+pub(crate) async fn await_end(ended_rx: oneshot::Receiver<ReplayRow>) -> Result<(), Failure> {
+    let row = ended_rx.await.map_err(|_| Failure::new(Cause::Failed, "the replay was interrupted"))?;
+    if row.state == ReplayState::Done && row.left == 0 {
+        return Ok(());
+    }
+    let reason = if row.reason.is_empty() { "An operator has stopped it" } else { &row.reason };
+    let text = format!("replay {} is incomplete, after {} moved messages. {reason}", row.id, row.moved);
+    Err(Failure::new(Cause::Failed, text))
+}
+
+/// Starts a replay in the background and responds with its id. `ended_tx` gets the final progress report, once the
+/// messages that stay are back in their queue.
+pub(crate) async fn begin_and_report(api: Rc<Api>, call: Call, ended_tx: oneshot::Sender<ReplayRow>) -> Handled {
     let catalog = api.admin.catalog();
     let queue = queues::known(&catalog, &call)?;
     let fields = call.fields()?;
@@ -199,6 +220,8 @@ pub(crate) async fn begin(api: Rc<Api>, call: Call) -> Handled {
         drop(permit);
         api.admin.note_replay(&row);
         api.caches.invalidate();
+        // The send fails if nobody waits for the end.
+        drop(ended_tx.send(row));
     });
     Ok(Response::json(&json!({"id": id})).with_status(202))
 }
@@ -288,13 +311,10 @@ impl Replay {
                 return self.source.settle(Tags::One(delivery_tag), Settlement::Ack);
             }
         };
-        if self.api.admin.view().queue(&self.row.vhost, queue).is_none() {
+        if let Some(reason) = self.obstacle(queue) {
             // The message stays in the source queue.
             self.row.left += 1;
-            self.row.reason = match queue.as_str() {
-                "" => "Some messages have no original queue".to_owned(),
-                name => format!("The queue '{name:.255}' does not exist any more"),
-            };
+            self.row.reason = reason;
             return Ok(());
         }
         let copy = Revived::new(&contents.stored, queue);
@@ -303,6 +323,21 @@ impl Replay {
         self.copies += 1;
         self.unconfirmed.insert(self.copies, delivery_tag);
         Ok(())
+    }
+
+    /// Why no message can be moved to this queue.
+    fn obstacle(&self, name: &str) -> Option<String> {
+        if name.is_empty() {
+            return Some("Some messages have no original queue".to_owned());
+        }
+        let view = self.api.admin.view();
+        let Some(queue) = view.queue(&self.row.vhost, name) else {
+            return Some(format!("The queue '{name:.255}' does not exist any more"));
+        };
+        if queue.settings.has_unique_keys() && view.catalog().version() < version::REPLAYED_DUPLICATES {
+            return Some(format!("The queue '{name}' would drop duplicates until all feature flags are enabled"));
+        }
+        None
     }
 
     /// Acks the originals of the confirmed copies, and waits until at most `unconfirmed_max` copies are left.

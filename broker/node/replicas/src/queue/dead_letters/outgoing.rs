@@ -72,6 +72,7 @@ impl<'a> OutgoingMessage<'a> {
             },
         };
         death.count = death.count.saturating_add(1);
+        death.is_replayed = false;
         death.is_first |= !deaths.iter().any(|other| other.is_first);
         (death.last_time_ms, death.last_exchange) = (dead.time_ms, exchange);
         deaths.insert(0, death);
@@ -145,23 +146,25 @@ impl<'a> OutgoingMessage<'a> {
         u32::try_from(steps).unwrap_or(u32::MAX)
     }
 
-    /// Whether sending the message to this queue would close a cycle: it was dead-lettered there before, and no
-    /// consumer has rejected it since.
+    /// Whether sending the message to this queue would close a cycle: it was dead-lettered there before, and
+    /// since then no consumer has rejected it and no operator has replayed it.
     pub(super) fn is_cycle(&self, queue: &str) -> bool {
         self.automatic_deaths().any(|death| death.queue == queue)
     }
 
-    /// Whether it was dead-lettered anywhere before this time, and no consumer has rejected it since.
+    /// Whether it was dead-lettered anywhere before this time, and was neither rejected nor replayed since.
     pub(super) fn has_died_before(&self) -> bool {
         self.automatic_deaths().enumerate().any(|(nth, death)| nth > 0 || death.count > 1)
     }
 
     fn automatic_deaths(&self) -> impl Iterator<Item = &Death> {
-        self.message.annotations.deaths.iter().take_while(|death| death.reason != Reason::Rejected.name())
+        let deaths = self.message.annotations.deaths.iter();
+        deaths.take_while(|death| death.reason != Reason::Rejected.name() && !death.is_replayed)
     }
 }
 
-/// A stored message as it was first published, except that it keeps its deaths.
+/// A stored message as it was first published, except that it keeps its deaths. They are marked as replayed, so that
+/// the message may pass through the same queues again.
 pub struct Revived(OwnedPublish);
 
 impl Revived {
@@ -170,7 +173,10 @@ impl Revived {
     pub fn new(payload: &Bytes, target: &str) -> Option<Self> {
         let mut message = Message::read(payload).ok()?;
         let mut stored = message.stored;
-        let deaths = earlier_deaths(&message, &message.properties()?.headers.unwrap_or_default());
+        let mut deaths = earlier_deaths(&message, &message.properties()?.headers.unwrap_or_default());
+        for death in &mut deaths {
+            death.is_replayed = true;
+        }
         message.annotations.failed = 0;
         let mut bcc = stored.bcc.to_vec();
         let (exchange, key);
@@ -188,6 +194,9 @@ impl Revived {
                 stored.ttl_ms = Some(ttl_ms);
                 message.annotations.is_expiration_removed = false;
             }
+        }
+        if !deaths.is_empty() {
+            message.annotations.deaths = deaths;
         }
         Some(Self(OwnedPublish::of(&Publish {
             is_moved: true,

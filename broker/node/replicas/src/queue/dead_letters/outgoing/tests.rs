@@ -214,6 +214,25 @@ fn deaths_and_replays_leave_the_published_message_unchanged() {
 }
 
 #[test]
+fn only_deaths_since_the_last_replay_form_a_cycle() {
+    let die = |payload: &Bytes, name: &str| {
+        let dead = dead_letter(Reason::Expired, 1_000);
+        let letter = outgoing(&queue(name, None), &dead, payload).expect("a message");
+        let cycles = ["delay", "work"].map(|target| letter.is_cycle(target));
+        (sent(&letter, "dlx", payload), cycles)
+    };
+    let (delayed, _) = die(&payload(None, None, &[], false), "delay");
+    let (dead, cycles) = die(&delayed, "work");
+    assert_eq!(cycles, [true, true]);
+
+    let replayed = encode(&Revived::new(&dead, "delay").expect("a message").as_publish());
+    let (delayed, cycles) = die(&replayed, "delay");
+    assert_eq!(cycles, [true, false]);
+    let (_, cycles) = die(&delayed, "work");
+    assert_eq!(cycles, [true, true]);
+}
+
+#[test]
 fn invalid_payloads_are_refused() {
     let bytes = Bytes::from_static(&[0, 0, 200]);
     assert!(outgoing(&queue("q", None), &dead_letter(Reason::Expired, 0), &bytes).is_none());

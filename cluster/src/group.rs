@@ -21,7 +21,10 @@ use bytes::{Buf, BufMut, Bytes};
 use clock::Clock;
 use codec::EntryId;
 pub use codec::{is_routine, proposals};
+pub use discard::Shortage;
+pub use disk_space::{DiskSpace, FreeSpace};
 pub use dormant::DormantGroup;
+use heartbeats::Heartbeats;
 pub use members::{Reconfiguration, TargetMembers};
 use raft::eraftpb::{EntryType, Message, MessageType};
 use raft::{RawNode, SnapshotStatus, StateRole};
@@ -39,8 +42,11 @@ mod clock;
 mod codec;
 mod compaction;
 mod confirmation;
+mod discard;
+mod disk_space;
 mod dormant;
 pub mod forced_recovery;
+mod heartbeats;
 mod log_loss;
 mod members;
 mod open;
@@ -49,6 +55,7 @@ mod ready;
 mod repair;
 pub mod salvage;
 pub mod shell;
+mod spare;
 pub mod staging;
 mod storage;
 mod stored;
@@ -96,33 +103,6 @@ pub const READING_TICKS: u32 = 3;
 const QUICK_SNAPSHOT_BYTES_MAX: u64 = 64 << 10;
 const QUICK_ENTRIES_MAX: u64 = 8;
 
-/// A leader's heartbeat timer: fires on every tick while any follower answers, otherwise with exponential backoff.
-#[derive(Debug, Default)]
-struct Heartbeats {
-    in_ticks: u32,
-    unanswered: u32,
-}
-
-impl Heartbeats {
-    /// How many times the pause between heartbeats may double. The longest pause is 3.2 s.
-    const DOUBLINGS_MAX: u32 = 5;
-
-    /// Advances the timer. Returns whether a heartbeat is due.
-    fn tick(&mut self) -> bool {
-        if self.in_ticks > 0 {
-            self.in_ticks -= 1;
-            return false;
-        }
-        self.in_ticks = (1 << self.unanswered.min(Self::DOUBLINGS_MAX)) - 1;
-        self.unanswered += 1;
-        true
-    }
-
-    fn answered(&mut self) {
-        *self = Self::default();
-    }
-}
-
 /// One replica of one group.
 pub struct GroupCore<M: Machine> {
     group: GroupId,
@@ -161,6 +141,7 @@ pub struct GroupCore<M: Machine> {
     log_bytes_since_snapshot: u64,
     /// Set if the next poll must reclaim space, with whether it compacts the log: see [`GroupCore::reclaim`].
     reclaim: Option<bool>,
+    spare: spare::Spare,
     /// The size of the payloads that were proposed in this term and are not applied yet.
     uncommitted_bytes: u64,
     snapshot_bytes: u64,
@@ -191,6 +172,8 @@ pub struct GroupCore<M: Machine> {
     random: u64,
     /// The generation and chunk count of a snapshot that was received but is not installed yet.
     staged: Option<(u32, u32)>,
+    /// The latest snapshot that did not fit beside this replica's log: see [`discard`].
+    offer: Option<discard::Offer>,
     effects: Vec<M::Effect>,
     /// The index of the entry that the machine is applying. Stays set if the machine panics.
     applying: Option<u64>,
@@ -461,6 +444,8 @@ impl<M: Machine> GroupCore<M> {
                 self.staged = Some((generation, chunks));
                 self.message(&message, true);
             }
+            Event::SnapshotLacksRoom(shortage) => self.note_shortage(&shortage),
+            Event::RemoveSpareEntries => self.spare.ask(),
             Event::SnapshotSent { to, ok } => {
                 if !ok {
                     self.snapshots_in_flight.remove(&to);

@@ -35,6 +35,8 @@ pub struct Metrics {
     pub(crate) stall_seconds: Counter,
     pub(crate) elections: IntCounter,
     pub(crate) repairs: IntCounter,
+    pub(crate) spare_bytes: IntGauge,
+    pub(crate) discarded_logs: IntCounter,
     pub(crate) peer_link_full: IntCounter,
 }
 
@@ -72,7 +74,7 @@ impl Metrics {
             )),
             stall_seconds: register(Counter::new(
                 "warren_log_stall_seconds_total",
-                "Time for which busy groups could not write, because the store's flushes lagged",
+                "Time for which busy groups could not write, because the store's flushes or its upkeep lagged",
             )),
             elections: register(IntCounter::new(
                 "warren_elections_won_total",
@@ -81,6 +83,14 @@ impl Metrics {
             repairs: register(IntCounter::new(
                 "warren_replica_repairs_total",
                 "Times that a running replica on this node could not read its log, and began to repair it",
+            )),
+            spare_bytes: register(IntGauge::new(
+                "warren_log_spare_bytes",
+                "Estimated size of the log entries that this node only keeps so that other replicas can catch up",
+            )),
+            discarded_logs: register(IntCounter::new(
+                "warren_replica_discarded_logs_total",
+                "Times that a replica on this node has discarded its old log to make room for a snapshot",
             )),
             peer_link_full: register(IntCounter::new(
                 "warren_peer_link_full_total",

@@ -295,6 +295,72 @@ fn a_node_without_room_for_a_rebuild_gives_up_entries_only_when_all_others_have_
     end(cluster, disks);
 }
 
+/// A publisher, and a worker that stays a fixed number of messages behind it.
+struct Backlog {
+    publisher: Connection,
+    worker: Connection,
+    /// How many messages the worker has taken.
+    taken: u64,
+}
+
+impl Backlog {
+    const BODY_BYTES: usize = 512 << 10;
+    /// 150 MiB, which a disk of [`SIZE_MIB`] holds once above the limit of its alarm, but not twice.
+    const MESSAGES: u64 = 300;
+
+    fn new(cluster: &Cluster) -> Self {
+        let mut worker = open(cluster, 1);
+        worker.consume(QUEUE, 1, PATIENCE).expect("the queue is served");
+        Self { publisher: publisher(cluster, 0), worker, taken: 0 }
+    }
+
+    /// Fails if the publisher is blocked.
+    #[track_caller]
+    fn pass(&mut self, count: u64) {
+        for _ in 0..count {
+            let mut body = self.publisher.published().to_le_bytes().to_vec();
+            body.resize(Self::BODY_BYTES, 0);
+            publish(&mut self.publisher, QUEUE, [body]);
+            if self.publisher.published() > Self::MESSAGES {
+                self.take();
+            }
+        }
+    }
+
+    #[track_caller]
+    fn take(&mut self) {
+        let event = self.worker.next(PATIENCE).expect("the worker's node lives");
+        let Some(Event::Delivered(delivery)) = event else { panic!("to a worker: {event:?}") };
+        assert!(delivery.body.starts_with(&self.taken.to_le_bytes()), "message {} is missing", self.taken);
+        self.worker.ack(Tags { tag: delivery.tag, multiple: false }).expect("the worker's node lives");
+        self.taken += 1;
+    }
+}
+
+#[test]
+fn an_absent_node_holds_no_publisher_and_catches_up_without_room_for_its_data_twice() {
+    let (mut cluster, disks) = cluster(&[0, 1, 2], &[]);
+    cluster.lead(0, QUEUE, 0);
+    let mut backlog = Backlog::new(&cluster);
+    backlog.pass(Backlog::MESSAGES);
+    cluster.await_healthy();
+    cluster.kill(2);
+    backlog.pass(2 * Backlog::MESSAGES);
+
+    cluster.start_node(2);
+    // Only a replica that has caught up and has its vote can lead.
+    await_some("the node has its vote back", PATIENCE, || {
+        cluster.ctl(0, &["check_if_node_is_quorum_critical"]).map_err(|why| format!("{why}: {}", cluster.tail(2)))
+    });
+    cluster.lead(0, QUEUE, 2);
+    let log = cluster.log(2);
+    assert!(log.contains("the replica discards its old log") && !log.contains("its disk is full"), "{log}");
+    while backlog.taken < backlog.publisher.published() {
+        backlog.take();
+    }
+    end(cluster, disks);
+}
+
 /// A publisher that sends as fast as the broker allows.
 struct Flood {
     connection: Connection,

@@ -21,10 +21,12 @@ use warren_replicas::queue::bodies::find_bodies;
 
 use super::mutation::Mutation;
 use super::random::Random;
+use super::volume::Volume;
 
 /// A node's store, including any bugs injected by a mutation.
 pub(crate) struct Store {
     memory: MemoryStore,
+    pub(crate) volume: Volume,
     mutation: Option<Mutation>,
     /// The bodies that the store which this one has replaced could not supply.
     lacking: OnceLock<BTreeSet<BodyKey>>,
@@ -42,6 +44,7 @@ impl Store {
     pub(crate) fn new(mutation: Option<Mutation>) -> Arc<Self> {
         Arc::new(Self {
             memory: MemoryStore::new().sharing(find_bodies),
+            volume: Volume::default(),
             mutation,
             lacking: OnceLock::new(),
             is_unreadable: AtomicBool::new(false),
@@ -229,6 +232,7 @@ impl LogStore for Store {
             mutation.spoil_writes(&mut writes);
         }
         let sync = sync && self.mutation != Some(Mutation::NeverSyncs);
+        self.volume.admit(&self.memory, &writes, sync)?;
         self.memory
             .write_spoiled(&writes, sync, |changes| self.mutation.iter().for_each(|bug| bug.spoil_bodies(changes)))?;
         // No client would notice a leak, and a repair would hide a loss.

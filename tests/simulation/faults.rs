@@ -555,7 +555,13 @@ impl World {
                     }
                 }
             }
-            (Mutation::DeniesCopies | Mutation::NeverGivesUp | Mutation::HidesLongerLog, Port::RAFT) => {
+            (
+                Mutation::DeniesCopies
+                | Mutation::NeverGivesUp
+                | Mutation::HidesLongerLog
+                | Mutation::NeverConfirmsCopies,
+                Port::RAFT,
+            ) => {
                 if let Some(payload) = mutation.spoil_answer(&envelope.payload) {
                     return Envelope { payload, ..envelope };
                 }

@@ -43,6 +43,7 @@ mod random;
 mod rest;
 mod routing;
 mod summary;
+mod volume;
 mod wire;
 mod world;
 
@@ -228,6 +229,16 @@ fn random_seeds_with_login_backends_violate_no_invariant() {
     println!("with login backends: {done} runs, {} confirms, {} transfers", sum.confirmed, sum.transfers);
     assert!(violations.is_empty(), "{violations:?}");
     assert!(sum.confirmed > 0 && sum.delivered > 0, "nothing happened");
+}
+
+/// Runs a tenth as many seeds, or for a tenth of the time.
+#[test]
+fn random_seeds_with_finite_disks_violate_no_invariant() {
+    let (first, count, limit) = wanted_seeds();
+    let (done, violations, sum) = seeds(world::space::SEEDS.start + first, count.div_ceil(10), limit / 10);
+    println!("with finite disks: {done} runs, {} returns, {} discarded logs", sum.catch_ups, sum.discarded_logs);
+    assert!(violations.is_empty(), "{violations:?}");
+    assert!(done < 20 || (sum.catch_ups > 0 && sum.discarded_logs > 0), "no node has lacked room for a snapshot");
 }
 
 /// Runs a third as many seeds, or for a third of the time.

@@ -101,6 +101,16 @@ pub(crate) enum Mutation {
     KeepsOldCopy,
     /// A node without room gives up its entries, whatever has become of the other replicas.
     TrustsAbsentCopies,
+    /// Replicas keep their spare entries although the disk is short of space.
+    NeverGivesWay,
+    /// Dormant replicas are not woken to remove their spare entries.
+    SparesDormant,
+    /// A snapshot is staged whether or not the disk can hold it.
+    StagesWithoutRoom,
+    /// A replica that lacks room is never told that its peers have its entries.
+    NeverConfirmsCopies,
+    /// A replica discards its log without the mark of a lost log.
+    DiscardsUnmarked,
     /// A hole in a log is read as an empty entry.
     FillsHoles,
     /// The entries of messages that are gone stay on the disk.
@@ -221,7 +231,7 @@ pub(crate) enum Mutation {
     SkipsLocally,
 }
 
-pub(crate) const ALL: [Mutation; 98] = [
+pub(crate) const ALL: [Mutation; 103] = [
     Mutation::NeverSyncs,
     Mutation::ForgetsVote,
     Mutation::ForgetsTail,
@@ -261,6 +271,11 @@ pub(crate) const ALL: [Mutation; 98] = [
     Mutation::StaysDead,
     Mutation::KeepsOldCopy,
     Mutation::TrustsAbsentCopies,
+    Mutation::NeverGivesWay,
+    Mutation::SparesDormant,
+    Mutation::StagesWithoutRoom,
+    Mutation::NeverConfirmsCopies,
+    Mutation::DiscardsUnmarked,
     Mutation::FillsHoles,
     Mutation::KeepsLog,
     Mutation::ClosesEarly,
@@ -363,6 +378,11 @@ impl Mutation {
             Self::SendsNoReceipts => 19,
             Self::ClosesEarly => 29,
             Self::JoinsEarly => 22,
+            Self::NeverGivesWay
+            | Self::SparesDormant
+            | Self::StagesWithoutRoom
+            | Self::NeverConfirmsCopies
+            | Self::DiscardsUnmarked => crate::world::space::SEEDS.start,
             Self::FailsOpen | Self::NeverRevokes | Self::ExtendsTokens | Self::LosesAnswers | Self::KeepsConsumers => {
                 crate::logins::FIRST_SEED
             }
@@ -531,6 +551,7 @@ impl Mutation {
         match self {
             Self::DeniesCopies => answer.absent.extend(answer.entries.drain(..).map(|entry| entry.index)),
             Self::NeverGivesUp => answer.absent.clear(),
+            Self::NeverConfirmsCopies => answer.log = None,
             _ => answer.log.as_mut().filter(|log| log.may_have_lost_log)?.last_index = 0,
         }
         Some([&mark[..], &message.encode_to_vec()].concat().into())
@@ -574,6 +595,9 @@ impl Mutation {
                 }
                 (Self::ForgetsRetained, Write::State { state, .. }) => {
                     (state.compacted_index, state.compacted_term) = (state.snapshot_index, state.snapshot_term);
+                }
+                (Self::DiscardsUnmarked, Write::State { state, .. }) if state.promised_index > 0 => {
+                    state.may_have_lost_log = false;
                 }
                 (Self::KeepsLog, Write::Remove { ranges, .. }) => ranges.clear(),
                 (Self::FlipsBits, Write::Append { group, entries, .. }) if *group != GROUP => {

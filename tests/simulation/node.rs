@@ -10,7 +10,7 @@ use rand::rngs::StdRng;
 use tokio::sync::oneshot;
 use warren_cluster::group::shell::Io;
 use warren_cluster::group::staging::SnapshotStager;
-use warren_cluster::group::{Error, Options as GroupOptions};
+use warren_cluster::group::{DiskSpace, Error, Options as GroupOptions};
 use warren_cluster::liveness::{self, Liveness};
 use warren_cluster::transport::{Peer, PeerState, Transport};
 use warren_cluster::version::{self, Versions};
@@ -166,6 +166,7 @@ pub(crate) struct NodeProcess {
     pub(crate) incarnation: u64,
     pub(crate) boxes: Arc<Boxes>,
     pub(crate) disk: Arc<Disk>,
+    pub(crate) disk_space: Arc<DiskSpace>,
     pub(crate) net: Arc<Net>,
     pub(crate) inbox: Arc<NodeInbox>,
     pub(crate) liveness: Liveness,
@@ -264,7 +265,8 @@ impl NodeProcess {
             panics_on: options.panics_on.clone(),
             ..GroupOptions::default()
         };
-        // Resource shortages are not simulated.
+        let disk_space = group.disk_space.clone();
+        // Alarms are not simulated. A run with finite disks fails where one would be raised.
         let bounds = Bounds { memory: Watermark::Part(1_000), disk_free: 0, data_dir: std::path::PathBuf::new() };
         let alarms = Arc::new(Alarms::new(id, bounds));
         let setup = Setup {
@@ -304,7 +306,7 @@ impl NodeProcess {
             sweep: Arc::new(boxes.slot(Target::Sweep)),
             admin: Arc::new(NoOperators),
             alarms,
-            stager: SnapshotStager::new(node.store.clone(), disk.clone(), incarnation),
+            stager: SnapshotStager::new(node.store.clone(), disk.clone(), disk_space.clone(), incarnation),
         });
         directory.register(GROUP, Arc::new(slot.clone()));
         let environment = Arc::new(Environment {
@@ -325,6 +327,7 @@ impl NodeProcess {
             incarnation,
             boxes,
             disk,
+            disk_space,
             net,
             inbox,
             liveness: Liveness::new(liveness::Options {

@@ -16,6 +16,8 @@ pub(crate) struct Summary {
     pub(crate) early: u64,
     pub(crate) handovers: u64,
     pub(crate) reads: u64,
+    /// Logs that replicas have discarded to make room for a snapshot.
+    pub(crate) discarded_logs: u64,
     /// Deliveries to AMQP 1.0 clients, and their drains that were answered.
     pub(crate) transfers: u64,
     pub(crate) drains: u64,
@@ -91,6 +93,7 @@ impl Summary {
         self.early += other.early;
         self.handovers += other.handovers;
         self.reads += other.reads;
+        self.discarded_logs += other.discarded_logs;
         self.wake_ups += other.wake_ups;
         self.crashes += other.crashes;
         self.panics += other.panics;

@@ -35,11 +35,13 @@ mod counts;
 mod dormancy;
 mod features;
 mod foreign;
+mod joining;
 mod poison;
 mod reads;
 mod redundancy;
 mod scenario;
 mod seats;
+pub(crate) mod space;
 
 /// The current simulated time, for the timestamps of log lines in a verbose run.
 pub(crate) static NOW_US: AtomicU64 = AtomicU64::new(0);
@@ -102,6 +104,8 @@ pub(crate) enum Event {
     Readable(std::sync::Arc<Store>),
     /// The nodes scrub their stores.
     Scrub,
+    /// The nodes measure their finite disks.
+    Measure,
     /// A node has to replace its store, and has no room for that.
     NoRoom(NodeId),
     /// The operator polls for work.
@@ -173,6 +177,8 @@ pub(crate) struct World {
     /// The node that is permanently down.
     pub(crate) gone: Option<NodeId>,
     pub(crate) backups: Option<Box<backup::Backups>>,
+    /// `None` if the disks are unlimited.
+    disks: Option<space::Disks>,
     pub(crate) verbose: bool,
     pub(crate) summary: Summary,
 }
@@ -218,6 +224,7 @@ impl World {
             foreign: None,
             gone: None,
             backups: None,
+            disks: None,
             verbose,
             summary: Summary::default(),
             founders: founders.clone(),
@@ -436,6 +443,7 @@ impl World {
             }
             Event::Readable(store) => store.is_unreadable.store(false, Ordering::Relaxed),
             Event::Scrub => self.scrub_all(),
+            Event::Measure => self.measure_disks(),
             Event::NoRoom(id) => self.replace_full_store(id),
             Event::Operate => self.operate(),
             Event::Switch => self.switch_formats(),
@@ -489,6 +497,7 @@ impl World {
         };
         self.say(|| format!("node {id} starts as run {number}"));
         self.checker.note_removals(id, None);
+        self.measure_disk(id);
         self.reset_streams(id);
         let peers = self.nodes[&id].process.as_ref().map(|process| process.net.peer_ids());
         for peer in peers.unwrap_or_default() {
@@ -518,54 +527,6 @@ impl World {
                 let ended = Ended { node: peer, process, from, to, stream };
                 let delay = self.network.from(1_000, 150_000);
                 self.after(delay, Event::Ended(ended));
-            }
-        }
-    }
-
-    /// Requests that a node with an empty disk join the cluster. Returns whether it was admitted.
-    fn may_begin(&mut self, id: NodeId, data_dir_id: u64) -> bool {
-        let asked = self.members.clone();
-        let asked = *self.faults.pick(&asked);
-        let Some(process) = self.nodes.get(&asked).and_then(|node| node.process.as_ref()) else {
-            return false;
-        };
-        if process.catalog().is_forgotten(id, data_dir_id) {
-            // Data directory ids come from the clock. This node's clock is behind, so its new id is among those that
-            // the cluster refuses since the node was forgotten. The operator advances the clock and resets the data
-            // directory.
-            if let Some(node) = self.nodes.get_mut(&id) {
-                node.data_dir_id = 0;
-                node.skew_ms += 5_000;
-            }
-            return false;
-        }
-        // A corrupt disk will be lost, and two voters do not survive that while they promote a third: see `is_spread`.
-        let is_third = self.members.len() == 2 && !self.members.contains(&id);
-        if is_third && self.members.iter().any(|member| self.nodes[member].store.memory().is_corrupt()) {
-            return false;
-        }
-        let processes = self.nodes.values().filter_map(|node| node.process.as_ref());
-        let latest = processes.map(|process| process.applied().0).max();
-        if !process.is_needed(id) && (!process.is_up_to_date() || Some(process.applied().0) < latest) {
-            // A real member replies only after applying the join, so a member whose metadata lag must not reply yet.
-            return false;
-        }
-        match process.has_joined(id, data_dir_id) {
-            Some(joined) => {
-                self.say(|| format!("node {id} has joined, says node {asked}"));
-                if let Some(node) = self.nodes.get_mut(&id) {
-                    node.joined = Some(joined);
-                    node.may_be_expelled = self.options.forgets;
-                }
-                if !self.members.contains(&id) {
-                    self.members.push(id);
-                }
-                true
-            }
-            None => {
-                process.ask_to_join(id, data_dir_id);
-                self.after_step(asked, Ok(()));
-                false
             }
         }
     }
@@ -726,6 +687,7 @@ impl World {
 
     /// Collects the effects of a node's step.
     pub(crate) fn after_step(&mut self, id: NodeId, result: Result<(), warren_cluster::group::Error>) {
+        self.check_discards(id);
         let now_us = self.now_us;
         let Some(node) = self.nodes.get_mut(&id) else { return };
         let made_to_fail = node.store.broken.load(std::sync::atomic::Ordering::Relaxed);

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
+use warren_cluster::group::{DiskSpace, staging};
 use warren_cluster::log::{self, Identity, LogStore};
 use warren_cluster::offline::OfflineStore;
 use warren_config::Config;
@@ -14,6 +15,7 @@ use warren_host::data_dir::{
     DIRECTORY, FORMAT, INCARNATION, LOG, SET_ASIDE, first_incarnation, is_garbled, next_incarnation, store_number,
     stored_number,
 };
+use warren_host::resources::free_bytes;
 use warren_replicas::queue::bodies::find_bodies;
 use warren_replicas::replicas::metadata::Recovery;
 use warren_store::RocksStore;
@@ -40,6 +42,8 @@ pub struct NewerFormat {
 /// The open data directory.
 pub(super) struct Data {
     pub(super) store: Arc<dyn LogStore>,
+    /// The measurements of the disk, which the store and the groups share.
+    pub(super) disk_space: Arc<DiskSpace>,
     /// This process's incarnation, greater than all earlier ones of the node.
     pub(super) incarnation: u64,
     /// Identifies the data directory: the incarnation of the first process that used it. A new id reveals that a node
@@ -67,7 +71,12 @@ impl Data {
             tracing::warn!(data_dir = %data_dir.display(), %error, "other users may be able to read the data directory");
         }
         let reserve = Reserve::of(data_dir);
-        reserve.await_space(stage::failed_with()).await;
+        let is_short = stage::failed_with().is_some()
+            || free_bytes(data_dir).is_some_and(|free| free < config.limits.disk_free_limit);
+        if is_short {
+            rebuild::delete_copied_stores(data_dir)?;
+        }
+        reserve.await_space(None).await;
         let identity = identity(config);
         let was_member = vanished::check(data_dir)?;
         let tls = certificates.cluster.as_ref();
@@ -77,17 +86,28 @@ impl Data {
             std::fs::create_dir_all(data_dir.join(LOG)).context("the new store cannot be made")?;
         }
         let joined = stopped::answer_during(config, tls, joining::at_start(config, tls)).await?;
+        let disk_space = Arc::new(DiskSpace::with_patience(warren_store::UPKEEP_PERIOD));
         let store: Arc<dyn LogStore> = loop {
             match RocksStore::open_with_memory(data_dir.join(LOG), &identity, config.limits.node_bytes_max() as u64) {
-                Ok(store) => break Arc::new(store.sharing(find_bodies)),
+                Ok(store) => break Arc::new(store.sharing(find_bodies).watching(disk_space.clone())),
                 Err(error @ log::Error::NoSpace { .. }) => {
                     tracing::error!(%error, "the disk is full: the node starts when there is space");
-                    reserve.await_space(warren_host::resources::free_bytes(data_dir)).await;
+                    reserve.await_space(free_bytes(data_dir)).await;
                 }
                 Err(error) if error.is_damage() => fatal::stop(&error),
                 Err(error) => return Err(error.into()),
             }
         };
+        if is_short {
+            match staging::drop_staged(&*store) {
+                Ok(()) => {}
+                // The replica that needs the record meets the damage again, and repairs it.
+                Err(error) if error.is_damage() => tracing::warn!(%error, "unfinished snapshots stay on the disk"),
+                Err(error) => fatal::stop(&error),
+            }
+            // The store is open, so its upkeep frees what was removed while the node waits.
+            reserve.await_space(stage::failed_with()).await;
+        }
         let incarnation = next_incarnation(&data_dir.join(INCARNATION))?;
         let has_just_joined = joined.as_ref().is_some_and(|joined| !joined.begun);
         let groups = store.groups().unwrap_or_else(|error| fatal::stop(&error));
@@ -98,7 +118,7 @@ impl Data {
             joining::write(data_dir, &begun)?;
         }
         let recovery = recovery::at_start(data_dir, incarnation)?;
-        Ok(Self { store, incarnation, data_dir_id, joined, was_member, recovery })
+        Ok(Self { store, disk_space, incarnation, data_dir_id, joined, was_member, recovery })
     }
 }
 

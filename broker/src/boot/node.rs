@@ -12,16 +12,16 @@ use warren_admin::{Admin, Parts, actions};
 use warren_cluster::NodeId;
 use warren_cluster::group::shell::Io;
 use warren_cluster::group::staging::SnapshotStager;
-use warren_cluster::group::{CachesSize, Options};
+use warren_cluster::group::{CachesSize, Event, Options};
 use warren_cluster::inline::{self, Thread};
 use warren_cluster::log::reader::Reader;
 use warren_cluster::log::writer::Writer;
 use warren_cluster::transport::{self, GrpcTransport, Peer, Transport};
 use warren_config::Config;
 use warren_config::listeners::Listener;
-use warren_directory::alarms::{Alarms, Bounds};
+use warren_directory::alarms::{Alarms, Bounds, share_disk};
 use warren_directory::budget::{Budget, NodeMemory};
-use warren_directory::directory::Directory;
+use warren_directory::directory::{Directory, Inbound};
 use warren_directory::metadata::MetadataClient;
 use warren_directory::stage::Stage;
 use warren_directory::{clock, events, fatal, statistics};
@@ -181,6 +181,11 @@ impl Node {
             data_dir: config.node.data_dir.clone(),
         };
         let alarms = Arc::new(Alarms::new(node, bounds));
+        let disk_space = data.disk_space.clone();
+        let groups = directory.clone();
+        // The mailbox bound can be ignored: a group is not asked again before it has handled the request.
+        let give_way = move |group| groups.deliver_always(group, Inbound::Group(Event::RemoveSpareEntries));
+        actix::spawn(share_disk(alarms.clone(), disk_space.clone(), give_way));
         let (cut_off_tx, is_cut_off) = watch::channel(false);
         let (ready_tx, ready) = watch::channel(false);
         let (drains_tx, drains) = watch::channel(false);
@@ -219,7 +224,7 @@ impl Node {
             reconciler: config.cluster.reconciler(),
             alarms: alarms.clone(),
             skipped_entries: config.cluster.skip_metadata_entries.clone(),
-            queue_options: queue_options(config),
+            queue_options: Options { disk_space: disk_space.clone(), ..queue_options(config) },
             dormancy: Dormancy { awake_max: config.limits.idle_replicas_max, ..Dormancy::default() },
             affinity: affinity(config),
             sweep_arbiter,
@@ -249,6 +254,7 @@ impl Node {
             data_dir: config.node.data_dir.clone(),
             node,
             store: data.store.clone(),
+            disk_space: disk_space.clone(),
             view,
             directory: directory.clone(),
             admin: admin.clone(),
@@ -260,7 +266,7 @@ impl Node {
             sweep,
             admin: Arc::new(admin.clone()),
             alarms: alarms.clone(),
-            stager: SnapshotStager::new(data.store, writer.clone(), data.incarnation),
+            stager: SnapshotStager::new(data.store, writer.clone(), disk_space, data.incarnation),
         };
         let peer_links = peer_links.open(Arc::new(inbox), Arc::new(admin.clone()));
         tracing::info!(node = name, incarnation = data.incarnation, cluster = %config.cluster.listen, "waiting to join the cluster");

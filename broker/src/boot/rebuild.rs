@@ -11,6 +11,7 @@
 //! cannot tell what its store has forgotten, so only an operator can make it go on with such a store.
 
 use std::fs;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,8 +22,8 @@ use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 use warren_admin::Admin;
 use warren_admin::copies::Verification;
-use warren_cluster::group::Event;
 use warren_cluster::group::salvage::{self, Copied, Keeps};
+use warren_cluster::group::{DiskSpace, Event};
 use warren_cluster::log::scrub::Scrub;
 use warren_cluster::log::{self, Identity, LogStore, ReplicaState, Write};
 use warren_cluster::tls::Credentials;
@@ -200,11 +201,36 @@ fn set_aside(data_dir: &Path) -> impl Iterator<Item = (u64, PathBuf)> + use<> {
     places.filter_map(|place| Some((place.file_name().to_str()?.parse().ok()?, place.path())))
 }
 
+/// Whether the present store has all that the set-aside one in `place` has.
+fn is_copied(place: &Path) -> bool {
+    place.join(COPIED).exists() && !place.join(KEPT_FOR).exists()
+}
+
+/// Deletes the set-aside stores that were copied completely, for a node that is short of room at its start.
+pub(super) fn delete_copied_stores(data_dir: &Path) -> anyhow::Result<()> {
+    // An operator's order may name one of them.
+    if data_dir.join(REBUILD).exists() {
+        return Ok(());
+    }
+    for (_, place) in set_aside(data_dir).filter(|(_, place)| is_copied(place)) {
+        tracing::info!(place = %place.display(), "space is short: the node deletes a store that it had set aside");
+        remove(&place)?;
+    }
+    Ok(())
+}
+
+/// What deleting the store in `place` would free: the size of the files that it does not share with another store.
+fn unshared_bytes(place: &Path) -> u64 {
+    let files = fs::read_dir(place).into_iter().flatten().flatten().filter_map(|file| file.metadata().ok());
+    files.filter(|file| file.nlink() == 1).map(|file| file.len()).sum()
+}
+
 /// Looks after the store of a running node.
 pub(super) struct Keeper {
     pub(super) data_dir: PathBuf,
     pub(super) node: NodeId,
     pub(super) store: Arc<dyn LogStore>,
+    pub(super) disk_space: Arc<DiskSpace>,
     pub(super) view: View,
     pub(super) directory: Arc<Directory>,
     pub(super) admin: Admin,
@@ -252,10 +278,10 @@ impl Keeper {
         }
     }
 
-    /// Waits until every replica has caught up, and deletes the store in `place`. Keeps it for good if not all of it
-    /// could be copied, and a queue has lost entries or has no replica on another node.
+    /// Waits until the store in `place` is not needed, and deletes it. Keeps it for good if not all of it could be
+    /// copied, and a queue has lost entries or has no replica on another node.
     async fn release(&self, place: PathBuf) -> anyhow::Result<()> {
-        while !self.has_caught_up().await? {
+        while self.may_need(&place).await? {
             sleep(POLL).await;
         }
         let (kept_for, catalog) = (place.join(KEPT_FOR), self.view.catalog());
@@ -275,13 +301,29 @@ impl Keeper {
         Ok(spawn_blocking(move || fs::remove_dir_all(place)).await??)
     }
 
-    async fn has_caught_up(&self) -> anyhow::Result<bool> {
+    /// Whether the set-aside store in `place` is still to be kept. That is so until every replica has caught up. If its
+    /// space is needed, it is only so until the repairs have shown whether another node has what could not be copied.
+    async fn may_need(&self, place: &Path) -> anyhow::Result<bool> {
+        let owned = place.to_owned();
+        let (bytes, is_copied) = spawn_blocking(move || (unshared_bytes(&owned), is_copied(&owned))).await?;
+        let is_repaired = |state: ReplicaState| state.unverified_end == 0 && state.verifies_again_at == 0;
+        let has_caught_up = |state: ReplicaState| !state.may_have_lost_log && state.unverified_end == 0;
+        if self.do_all_replicas(has_caught_up).await? {
+            return Ok(false);
+        }
+        if self.disk_space.can_spare(bytes) {
+            return Ok(true);
+        }
+        Ok(!is_copied && !self.do_all_replicas(is_repaired).await?)
+    }
+
+    /// Whether each replica that this node should have is stored, with a state that passes `test`.
+    async fn do_all_replicas(&self, test: fn(ReplicaState) -> bool) -> anyhow::Result<bool> {
         let (store, catalog) = (self.store.clone(), self.view.catalog());
         let here = catalog.all_queues().filter(|queue| queue.replicas().contains(&self.node));
         let groups: Vec<GroupId> = here.map(|queue| queue.group).chain([GROUP]).collect();
-        let is_whole = |state: ReplicaState| !state.may_have_lost_log && state.unverified_end == 0;
-        let votes = move |group| store.state(group).is_ok_and(|state| state.is_some_and(is_whole));
-        Ok(spawn_blocking(move || groups.into_iter().all(votes)).await?)
+        let passes = move |group| store.state(group).is_ok_and(|state| state.is_some_and(test));
+        Ok(spawn_blocking(move || groups.into_iter().all(passes)).await?)
     }
 
     /// Reads the whole store once. A damaged record goes to its replica. A damaged file restarts the node, but only

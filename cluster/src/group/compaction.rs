@@ -1,7 +1,8 @@
 //! Snapshots and log compaction. A group keeps its latest snapshot, the entries since the previous snapshot, and older
 //! entries that still hold a live message. [`GroupCore::reclaim`] leaves only the latter.
 //!
-//! The entries that a member lacks stay for as long as they are cheaper to send than a snapshot with all live entries.
+//! The entries that a member lacks stay for as long as they are cheaper to send than a snapshot with all live entries, and
+//! the node can [spare](super::spare) their space.
 
 use std::ops::Range;
 
@@ -61,8 +62,7 @@ impl<M: Machine> GroupCore<M> {
     /// briefly needs only the log, or less for a member that is further behind.
     fn compaction_point(&self) -> u64 {
         let (raft, state) = (&self.raw.raft, &self.raw.store().state);
-        let shared_bytes = self.raw.store().shared_bytes();
-        let snapshot_cost = self.machine.live_bytes().saturating_sub(shared_bytes - shared_bytes / REFERENCE_PART);
+        let snapshot_cost = self.snapshot_cost();
         let needed_after = |(peer, progress): (&NodeId, &Progress)| {
             let is_away = self.unreachable.contains(peer);
             let held = match raft.state {
@@ -75,6 +75,12 @@ impl<M: Machine> GroupCore<M> {
             is_cheaper.then_some(held)
         };
         raft.prs().iter().filter_map(needed_after).fold(state.snapshot_index, u64::min)
+    }
+
+    /// About the size of a snapshot with its live entries, in bytes.
+    pub(super) fn snapshot_cost(&self) -> u64 {
+        let shared_bytes = self.raw.store().shared_bytes();
+        self.machine.live_bytes().saturating_sub(shared_bytes - shared_bytes / REFERENCE_PART)
     }
 
     /// On a leader: the index after which a member needs the log. `None` if it needs a snapshot.
@@ -162,6 +168,7 @@ impl<M: Machine> GroupCore<M> {
         state.freed.clear();
         self.freed.retain(|index| *index <= compacted);
         assert!(!self.freed.iter().any(|index| self.machine.is_live(*index)), "a live entry is never removed");
+        self.spare.note_freed(self.freed.len() as u64);
         self.freed.sort_unstable();
         let mut ranges = to_ranges(&self.freed);
         self.freed.clear();

@@ -30,7 +30,7 @@ use std::collections::BTreeMap;
 use bytes::{Buf, BufMut, BytesMut};
 use prost_raft::Message as _;
 use raft::eraftpb::{ConfState, Entry, EntryType, Message, MessageType};
-use raft::{GetEntriesContext, ProgressTracker, StateRole};
+use raft::{GetEntriesContext, ProgressState, ProgressTracker, StateRole};
 
 use super::codec::{self, LogReport};
 use super::members::decode_members;
@@ -306,7 +306,6 @@ impl<M: Machine> GroupCore<M> {
 
     /// Resets a peer's progress, and probes from its reported last index. Returns false if the peer is not a member.
     fn reset_progress(&mut self, report: &LogReport) -> bool {
-        self.snapshots_in_flight.remove(&report.from);
         let last_index = self.raw.raft.raft_log.last_index();
         let Some(progress) = self.raw.raft.mut_prs().get_mut(report.from) else {
             return false;
@@ -314,6 +313,12 @@ impl<M: Machine> GroupCore<M> {
         // The peer's acknowledgements were for a log that no longer exists.
         progress.matched = 0;
         progress.committed_index = 0;
+        if progress.state == ProgressState::Snapshot {
+            // The peer may have discarded its log to make room for this very snapshot, and a second one would need that
+            // room again. The probing begins when the transfer has ended.
+            return true;
+        }
+        self.snapshots_in_flight.remove(&report.from);
         progress.become_probe();
         progress.next_idx = report.last_index.min(last_index) + 1;
         true

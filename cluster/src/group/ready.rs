@@ -36,6 +36,7 @@ impl<M: Machine> GroupCore<M> {
         self.raw.store().check()?;
         self.send_confirmations(out)?;
         self.poll_reclaim(out);
+        self.remove_spare_entries(out);
         self.may_remove_freed = true;
         while self.raw.has_ready() {
             self.ready(out)?;
@@ -45,6 +46,7 @@ impl<M: Machine> GroupCore<M> {
         self.announce_removal(out)?;
         self.store_commit_without_majority(out);
         self.store_wanted_snapshot(out);
+        self.claim_spare_entries();
         self.raw.mut_store().release_payloads();
         // The owner reads the entries that the machine's effects refer to, and then polls again.
         if !out.iter().any(|effect| matches!(effect, Effect::Machine(_))) {
@@ -209,6 +211,10 @@ impl<M: Machine> GroupCore<M> {
             message.reject_hint = self.raw.raft.prs().iter().map(level).min().unwrap_or(0);
         }
         let snapshot = message.get_msg_type() == MessageType::MsgSnapshot;
+        if snapshot {
+            // The receiver makes room for this much. Raft uses the field only in responses.
+            message.reject_hint = self.snapshot_cost();
+        }
         let view = self.raw.mut_store();
         let recovery_epoch = view.state.recovery_epoch;
         let message = codec::encode(&message, recovery_epoch, |entry_id| view.payload(entry_id))?;

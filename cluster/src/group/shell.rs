@@ -245,6 +245,7 @@ impl<M: Machine> GroupShell<M> {
 
     /// Removes everything that the store holds of the group. The shell must not be used after it.
     pub fn drop_group(&mut self) {
+        self.core.options.disk_space.forget(self.group);
         let writes = vec![Write::DropGroup { group: self.group }];
         // Fails only if the writer has stopped. It has then reported why, and the node is shutting down.
         let _ = self.io.writer.submit(Request { writes, sync: false, done: None });
@@ -253,10 +254,20 @@ impl<M: Machine> GroupShell<M> {
     /// Replaces this removed replica with a tombstone, and notifies `listener` when that is persisted. The shell must
     /// not be used afterwards.
     pub fn retire(&mut self, listener: Arc<dyn Persisted>) {
+        self.core.options.disk_space.forget(self.group);
         let writes = self.core.retire();
         let done = Done { listener, group: self.group, number: 0 };
         // Fails only if the writer has stopped. It has then reported why, and the node is shutting down.
         let _ = self.io.writer.submit(Request { writes, sync: true, done: Some(done) });
+    }
+
+    /// Empties the replica, when [`GroupCore::must_discard_log`] says so. The shell must not be used afterwards: the owner
+    /// opens the replica again once its writes are done.
+    pub fn discard_log(&mut self) {
+        let writes = self.core.discard_log();
+        METRICS.discarded_logs.inc();
+        // Fails only if the writer has stopped. It has then reported why, and the node is shutting down.
+        let _ = self.io.writer.submit(Request { writes, sync: true, done: None });
     }
 
     /// Starts the next read, if one is due. This or [`GroupShell::poll`] must follow [`GroupCore::fetch`].
@@ -269,7 +280,8 @@ impl<M: Machine> GroupShell<M> {
     /// Performs the pending writes and sends, and moves all other effects into `out`.
     pub fn poll(&mut self, out: &mut Vec<Output<M::Effect>>) -> Result<(), Error> {
         let was_repairing = self.core.is_repairing();
-        if was_repairing {
+        // The members that an old log names may have been replaced.
+        if was_repairing || (self.core.offer.is_some() && self.core.peers.is_survey_due()) {
             self.core.set_other_nodes(self.io.transport.peers().into_iter().map(|(node, _)| node).collect());
         }
         self.core.poll(&mut self.effects)?;

@@ -11,16 +11,22 @@
 //! aborted transfer leaves no data behind: its generation is dropped by the sink, or when the node next starts. This
 //! module knows nothing of mailboxes: the caller passes a callback that delivers the event to the replica.
 //!
+//! A transfer never fills the disk. If the snapshot does not fit well above the alarm's limit, the replica is told, and may
+//! [discard](super::discard) its old log while the transfer goes on. At that limit the transfer waits for the store to free
+//! space. If none comes, it goes on, because the group may need this replica in order to be drained. It is refused when the
+//! store would be left without room to work.
+//!
 //! A staged entry holds its shared bodies at once, so one that the node has cannot be freed before the transfer ends.
 //! Only one transfer at a time asks for a body. So a node receives each body once, for all groups.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
 
 use bytes::Bytes;
 
-use super::{Event, snapshot_index};
+use super::disk_space::Admission;
+use super::{DiskSpace, Event, Shortage, codec, snapshot_index};
 use crate::log::bodies::{BODY_LEN_MIN, BodyKey, Reference, Stripped, shared_len};
 use crate::log::writer::{Done, Persisted, Request, Submit};
 use crate::log::{LogEntry, LogStore, Write, body_position};
@@ -32,9 +38,16 @@ use crate::{GroupId, NodeId};
 /// A transfer asks for bodies of about this size at a time, which is what a peer link has on the wire.
 const WANTED_BYTES: usize = 2 << 20;
 
+/// A snapshot that was refused for its size is tried again when the disk can take one part in this many more of it.
+const RETRY_PART: u64 = 8;
+
 /// What a node's transfers share.
 #[derive(Default)]
 struct Transfers {
+    next_generation: AtomicU32,
+    disk_space: Arc<DiskSpace>,
+    /// For each group whose last snapshot would have filled the disk: how many bytes of it had arrived.
+    refused: Mutex<BTreeMap<GroupId, u64>>,
     /// The groups that are receiving a snapshot.
     groups: Mutex<BTreeSet<GroupId>>,
     /// The bodies that a transfer has asked for, and has not stored yet.
@@ -46,48 +59,44 @@ struct Transfers {
 pub struct SnapshotStager {
     store: Arc<dyn LogStore>,
     writer: Arc<dyn Submit>,
-    next_generation: AtomicU32,
     transfers: Arc<Transfers>,
 }
 
 impl SnapshotStager {
     /// Creates the stager. `incarnation` is the node's incarnation, a time in milliseconds since 1970.
-    pub fn new(store: Arc<dyn LogStore>, writer: Arc<dyn Submit>, incarnation: u64) -> Self {
-        Self {
-            store,
-            writer,
-            next_generation: AtomicU32::new(first_generation(incarnation)),
-            transfers: Arc::default(),
-        }
+    pub fn new(
+        store: Arc<dyn LogStore>,
+        writer: Arc<dyn Submit>,
+        disk_space: Arc<DiskSpace>,
+        incarnation: u64,
+    ) -> Self {
+        let next_generation = AtomicU32::new(first_generation(incarnation));
+        let transfers = Transfers { next_generation, disk_space, ..Transfers::default() };
+        Self { store, writer, transfers: Arc::new(transfers) }
     }
 
-    /// Accepts a snapshot that node `from` offers. `deliver` hands [`Event::SnapshotStaged`] to the replica that the
-    /// snapshot is for; it is called once, when the whole snapshot is persisted.
+    /// Accepts a snapshot that node `from` offers. `deliver` hands events to the replica that the snapshot is for:
+    /// [`Event::SnapshotLacksRoom`] while room is short, and [`Event::SnapshotStaged`] when the whole snapshot is persisted.
     ///
     /// # Errors
-    /// If the group is already receiving a snapshot.
+    /// If the group is already receiving a snapshot, or if this one is known not to fit.
     pub fn begin(
         &self,
         from: NodeId,
         offer: SnapshotOffer,
-        deliver: impl FnOnce(Event) + Send + 'static,
+        deliver: impl Fn(Event) + Send + 'static,
     ) -> Result<Box<dyn SnapshotSink>, Refused> {
         let SnapshotOffer { group, message } = offer;
         if !lock(&self.transfers.groups).insert(group) {
             return Err(Refused(format!("a snapshot of group {group} is under way already")));
         }
-        let current = generation_in_use(&*self.store, group);
-        let stored = self.store.generations(group).unwrap_or_default();
-        let generation = loop {
-            let generation = self.next_generation.fetch_add(1, Ordering::Relaxed);
-            if Some(generation) != current && !stored.contains(&generation) {
-                break generation;
-            }
-        };
         tracing::debug!(group, from, "receiving a snapshot");
-        Ok(Box::new(Staging {
+        let mut staging = Box::new(Staging {
             group,
-            generation,
+            generation: self.transfers.unused_generation(&*self.store, group),
+            empty_generation: None,
+            announced_bytes: codec::decode(message.clone()).map_or(0, |decoded| decoded.message.reject_hint),
+            written_bytes: 0,
             message,
             chunks: Vec::new(),
             entry_count: 0,
@@ -97,8 +106,42 @@ impl SnapshotStager {
             transfers: self.transfers.clone(),
             lacking: VecDeque::new(),
             asked: Vec::new(),
-            deliver: Some(Box::new(deliver)),
-        }))
+            deliver: Box::new(deliver),
+            is_complete: false,
+        });
+        if self.transfers.is_still_too_large(group, staging.announced_bytes) {
+            staging.report_shortage(true);
+            return Err(Refused(format!("the disk has no room for a snapshot of group {group}")));
+        }
+        Ok(staging)
+    }
+}
+
+impl Transfers {
+    fn unused_generation(&self, store: &dyn LogStore, group: GroupId) -> u32 {
+        let current = generation_in_use(store, group);
+        let stored = store.generations(group).unwrap_or_default();
+        loop {
+            let generation = self.next_generation.fetch_add(1, Ordering::Relaxed);
+            if Some(generation) != current && !stored.contains(&generation) {
+                return generation;
+            }
+        }
+    }
+
+    /// Whether the group's last snapshot did not fit, and the next one would only fill the disk again. The announced size
+    /// alone does not show that, because it is an estimate.
+    fn is_still_too_large(&self, group: GroupId, announced_bytes: u64) -> bool {
+        let mut refused = lock(&self.refused);
+        let Some(&arrived_bytes) = refused.get(&group) else {
+            return false;
+        };
+        let needed_bytes = announced_bytes.min(arrived_bytes + arrived_bytes / RETRY_PART);
+        if needed_bytes > self.disk_space.usable_bytes() {
+            return true;
+        }
+        refused.remove(&group);
+        false
     }
 }
 
@@ -106,6 +149,25 @@ impl SnapshotStager {
 /// from an earlier incarnation. A higher one can be too, if that one has staged more than one snapshot per second.
 pub(super) fn first_generation(incarnation: u64) -> u32 {
     u32::try_from(incarnation / 1_000 % u64::from(u32::MAX)).map_or(1, |seconds| seconds.max(1))
+}
+
+/// Drops the snapshots that earlier incarnations have staged and not installed. No replica of the store may be open.
+///
+/// A replica does the same when it is opened, but a node whose disk is full needs the space before that.
+pub fn drop_staged(store: &dyn LogStore) -> Result<(), crate::log::Error> {
+    let mut writes = Vec::new();
+    for group in store.groups()? {
+        let Some(in_use) = generation_in_use(store, group) else { continue };
+        for generation in store.generations(group)? {
+            if generation != in_use {
+                writes.push(Write::DropGeneration { group, generation });
+            }
+        }
+    }
+    if writes.is_empty() {
+        return Ok(());
+    }
+    store.write(&writes, true)
 }
 
 fn lock<T>(shared: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
@@ -120,6 +182,11 @@ fn generation_in_use(store: &dyn LogStore, group: GroupId) -> Option<u32> {
 struct Staging {
     group: GroupId,
     generation: u32,
+    /// See [`Shortage::generation`]. `None` until room is short.
+    empty_generation: Option<u32>,
+    /// The sender's estimate of the snapshot's size. Release 0.1.0 sends 0.
+    announced_bytes: u64,
+    written_bytes: u64,
     /// The Raft message that announced the snapshot.
     message: Bytes,
     /// The machine's state. Stored last, because only the end of the transfer confirms the announced length.
@@ -133,18 +200,58 @@ struct Staging {
     lacking: VecDeque<(u64, Reference)>,
     /// Those that this transfer waits for.
     asked: Vec<(u64, Reference)>,
-    /// The callback that tells the replica of the staged snapshot. Taken once the snapshot is complete.
-    deliver: Option<Box<dyn FnOnce(Event) + Send>>,
+    /// Hands an event to the replica.
+    deliver: Box<dyn Fn(Event) + Send>,
+    /// The replica was told that the snapshot is staged.
+    is_complete: bool,
 }
 
 impl Staging {
     /// Submits `writes` and blocks until they are synced, so that at most one part of the transfer is queued in memory.
-    fn write(&self, writes: Vec<Write>) -> Result<(), BoxError> {
+    fn write(&mut self, writes: Vec<Write>) -> Result<(), BoxError> {
+        self.make_room(writes.iter().map(|write| write.len() as u64).sum())?;
         let synced = Arc::new(Synced::default());
         let done = Done { listener: synced.clone(), group: self.group, number: 0 };
         self.writer.submit(Request { writes, sync: true, done: Some(done) })?;
         synced.wait();
         Ok(())
+    }
+
+    /// Returns when `bytes` more may be written, or fails if they would fill the disk.
+    fn make_room(&mut self, bytes: u64) -> Result<(), BoxError> {
+        let disk_space = self.transfers.disk_space.clone();
+        let remaining_bytes = self.announced_bytes.saturating_sub(self.written_bytes).max(bytes);
+        // A snapshot that is no more than a peer link has on the wire is within the alarm's margin for such writes.
+        let can_wait = self.written_bytes + remaining_bytes > WANTED_BYTES as u64;
+        if !disk_space.fits_beside_log(remaining_bytes) {
+            self.report_shortage(false);
+        }
+        loop {
+            match disk_space.admit(bytes, can_wait) {
+                Admission::Granted => {
+                    self.written_bytes += bytes;
+                    return Ok(());
+                }
+                Admission::Wait => {
+                    disk_space.pause(bytes);
+                    // The peers may not have been ready to confirm anything at the last report.
+                    self.report_shortage(false);
+                }
+                Admission::Refused => {
+                    tracing::warn!(group = self.group, "the disk has no room for a snapshot: the replica stays behind");
+                    lock(&self.transfers.refused).insert(self.group, self.written_bytes + bytes);
+                    self.report_shortage(true);
+                    return Err("the disk has no room for it".into());
+                }
+            }
+        }
+    }
+
+    fn report_shortage(&mut self, is_refused: bool) {
+        let unused = || self.transfers.unused_generation(&*self.store, self.group);
+        let generation = *self.empty_generation.get_or_insert_with(unused);
+        let shortage = Shortage { message: self.message.clone(), generation, is_refused };
+        (self.deliver)(Event::SnapshotLacksRoom(Box::new(shortage)));
     }
 
     fn end_asking(&mut self) {
@@ -212,7 +319,8 @@ impl SnapshotSink for Staging {
             false if reference.names(&data) => Ok(Write::Body { group, key: reference.key, data, holes: Vec::new() }),
             false => Err("a body does not match its key"),
         });
-        self.write(writes.collect::<Result<_, _>>()?)?;
+        let writes = writes.collect::<Result<_, _>>()?;
+        self.write(writes)?;
         self.end_asking();
         Ok(())
     }
@@ -238,13 +346,9 @@ impl SnapshotSink for Staging {
                 data,
             }])?;
         }
-        if let Some(deliver) = self.deliver.take() {
-            deliver(Event::SnapshotStaged {
-                message: self.message.clone(),
-                generation: self.generation,
-                chunks: chunk_count,
-            });
-        }
+        self.is_complete = true;
+        let message = self.message.clone();
+        (self.deliver)(Event::SnapshotStaged { message, generation: self.generation, chunks: chunk_count });
         Ok(())
     }
 }
@@ -266,9 +370,8 @@ impl Drop for Staging {
     fn drop(&mut self) {
         self.end_asking();
         lock(&self.transfers.groups).remove(&self.group);
-        let is_complete = self.deliver.is_none();
         let is_in_use = generation_in_use(&*self.store, self.group) == Some(self.generation);
-        if !is_complete && !is_in_use {
+        if !self.is_complete && self.written_bytes > 0 && !is_in_use {
             let writes = vec![Write::DropGeneration { group: self.group, generation: self.generation }];
             // Submitting fails only if the writer has stopped. It has then reported why, and the node is shutting down.
             let _ = self.writer.submit(Request { writes, sync: false, done: None });

@@ -18,6 +18,7 @@ mod log_loss;
 mod members;
 mod repair;
 mod single;
+mod space;
 mod versions;
 mod world;
 

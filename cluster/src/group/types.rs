@@ -24,6 +24,8 @@ pub struct Options {
     pub cache_bytes_max: usize,
     /// The total cache size of all groups that share this counter. While it is high, each group caches less.
     pub caches_size: Arc<CachesSize>,
+    /// The free space of the disk, which all groups of a node share.
+    pub disk_space: Arc<super::DiskSpace>,
     /// Shared by the groups of one store.
     pub repaired_bodies: Arc<super::RepairedBodies>,
     /// How many bytes the log may grow before the group takes a snapshot and compacts the log.
@@ -65,6 +67,7 @@ impl Default for Options {
             uncommitted_bytes_max: 64 << 20,
             cache_bytes_max: 4 << 20,
             caches_size: Arc::default(),
+            disk_space: Arc::default(),
             repaired_bodies: Arc::default(),
             snapshot_log_bytes: 4 << 20,
             reclaim_after_ms: 20_000,
@@ -133,6 +136,10 @@ pub enum Event {
         /// The number of chunks of machine state in the snapshot.
         chunks: u32,
     },
+    /// A peer's snapshot does not fit on the disk beside this replica's log.
+    SnapshotLacksRoom(Box<super::Shortage>),
+    /// The disk is short of space: remove the entries that are only kept for other members.
+    RemoveSpareEntries,
     /// A snapshot's transfer has ended.
     SnapshotSent {
         /// The node that the snapshot was sent to.

@@ -34,6 +34,7 @@ use self::journal::{Journal, Recovery};
 use self::known::KnownGroups;
 use self::places::Key;
 use self::read::{Mode, join};
+pub use self::upkeep::PERIOD as UPKEEP_PERIOD;
 use self::upkeep::Upkeep;
 
 mod batch;
@@ -148,6 +149,12 @@ impl RocksStore {
     /// Makes the store keep the [bodies](warren_cluster::log::bodies) that `find` finds in new entries once.
     pub fn sharing(mut self, find: FindBodies) -> Self {
         self.find_bodies = Some(find);
+        self
+    }
+
+    /// Makes the store free its garbage sooner when `disk_space` says that the disk alarm is near.
+    pub fn watching(self, disk_space: Arc<warren_cluster::group::DiskSpace>) -> Self {
+        self.upkeep.watch(disk_space);
         self
     }
 
@@ -462,7 +469,8 @@ impl LogStore for RocksStore {
     }
 
     fn is_congested(&self) -> bool {
-        number(&self.disk.db, self.entries(), "rocksdb.num-immutable-mem-table") >= BUFFERS_CONGESTED
+        self.upkeep.is_behind()
+            || number(&self.disk.db, self.entries(), "rocksdb.num-immutable-mem-table") >= BUFFERS_CONGESTED
     }
 
     fn disk_usage(&self) -> Result<u64, Error> {

@@ -10,23 +10,29 @@
 //!
 //! The cost of each step is proportional to the data written or removed since it last ran. A slow sweep is followed by a
 //! longer pause. While little is written, as during a disk alarm, sweeps come every [`QUIET_PERIOD`].
+//!
+//! Garbage must not raise the disk alarm. A node that catches up with many queues makes it quickly: it removes their old
+//! entries queue by queue, from files that all of them share. So near the alarm, each removal wakes the thread, and busy
+//! groups wait while it collects: see [`Pressure`].
 
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Condvar, Mutex, PoisonError};
+use std::sync::{Arc, Condvar, Mutex, OnceLock, PoisonError};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use rocksdb::{ColumnFamily, CompactOptions};
+use warren_cluster::group::DiskSpace;
 
-use self::collect::Collector;
+use self::collect::{Collector, Pressure};
 use super::batch::Removals;
 use super::disk::Disk;
 use super::{Error, entries, lock, number, replicas};
 
 mod collect;
 
-const PERIOD: Duration = Duration::from_secs(10);
+/// The time between two sweeps of a busy store, and so about the longest that removed entries keep their space.
+pub const PERIOD: Duration = Duration::from_secs(10);
 const QUIET_PERIOD: Duration = Duration::from_secs(2);
 /// After a sweep of upkeep, the thread pauses for at least this many times the sweep's duration.
 const PAUSE_FACTOR: u32 = 10;
@@ -37,6 +43,9 @@ const MIB: u64 = 1 << 20;
 const RECLAIM_BYTES_MIN: u64 = 64 * MIB;
 /// The same for a quiet store, which is one that took fewer bytes than this in the last [`QUIET_PERIOD`].
 const QUIET_BYTES: u64 = 4 * MIB;
+/// With less than this left above the disk alarm's limit, a busy store can reach the limit within one [`QUIET_PERIOD`]: the
+/// log takes about 500 MB/s.
+const NEAR_ALARM_BYTES: u64 = 1_024 * MIB;
 const REPLICAS_SLACK: u64 = 32 * MIB;
 /// If more ranges than this await compaction, they are replaced with one range that covers all entries.
 const RANGES_MAX: usize = 64;
@@ -49,6 +58,10 @@ pub(super) struct Upkeep {
 
 struct Shared {
     disk: Arc<Disk>,
+    /// The node's measurements of its disk. Without them, the alarm is taken to be far.
+    disk_space: OnceLock<Arc<DiskSpace>>,
+    /// Garbage is being collected under [`Pressure::Urgent`].
+    is_behind: AtomicBool,
     /// Entries were removed one by one since the last flush.
     removed: AtomicBool,
     /// The bytes written in the present [`QUIET_PERIOD`].
@@ -62,13 +75,16 @@ struct Shared {
 #[derive(Default)]
 struct Tasks {
     stop: bool,
-    has_empty_file: bool,
+    /// A blob file is empty, or entries were removed near the disk alarm.
+    has_garbage: bool,
     ranges: Vec<Range<Vec<u8>>>,
 }
 
 impl Upkeep {
     pub(super) fn new(disk: Arc<Disk>) -> Self {
         let shared = Shared {
+            disk_space: OnceLock::new(),
+            is_behind: AtomicBool::new(false),
             removed: AtomicBool::new(true),
             written: AtomicU64::new(0),
             replicas_size: AtomicU64::new(number(&disk.db, replicas(&disk.db), "rocksdb.total-sst-files-size")),
@@ -94,17 +110,29 @@ impl Upkeep {
         Ok(())
     }
 
+    /// Has the thread follow the node's measurements of its disk. Only the first call counts.
+    pub(super) fn watch(&self, disk_space: Arc<DiskSpace>) {
+        self.shared.disk_space.get_or_init(|| disk_space);
+    }
+
+    /// Whether large writes should wait, because they would raise the disk alarm before the garbage is freed.
+    pub(super) fn is_behind(&self) -> bool {
+        self.shared.is_behind.load(Ordering::Relaxed)
+    }
+
     /// Records a write of about `bytes`, after it was made.
     pub(super) fn wrote(&self, bytes: usize, removals: Removals) {
         self.shared.written.fetch_add(bytes as u64, Ordering::Relaxed);
         self.shared.removed.fetch_or(removals.has_single_deletes, Ordering::Relaxed);
         let has_empty_file = self.shared.disk.places().has_empty_file;
+        let has_garbage =
+            has_empty_file || (removals.has_single_deletes && self.shared.above_alarm_bytes() < NEAR_ALARM_BYTES);
         let mut tasks = lock(&self.shared.tasks);
         tasks.ranges.extend(removals.ranges);
         if tasks.ranges.len() > RANGES_MAX {
             tasks.ranges = vec![everything()];
         }
-        if has_empty_file && !std::mem::replace(&mut tasks.has_empty_file, true) {
+        if has_garbage && !std::mem::replace(&mut tasks.has_garbage, true) {
             self.shared.wake.notify_one();
         }
     }
@@ -120,7 +148,7 @@ impl Upkeep {
     #[cfg(test)]
     pub(super) fn collect(&self) -> Result<(), Error> {
         let mut collector = Collector::default();
-        while collector.step(&self.shared.disk, true)? {}
+        while collector.step(&self.shared.disk, true, Pressure::None)? {}
         Ok(())
     }
 }
@@ -163,16 +191,23 @@ fn run(shared: &Shared) {
         }
         let start = Instant::now();
         // An error here is that of a failed write, which the writer reports.
-        let has_more = collector.step(&shared.disk, is_quiet).unwrap_or(false);
+        let pressure = Pressure::of(&shared.disk, shared.above_alarm_bytes());
+        let has_more = collector.step(&shared.disk, is_quiet, pressure).unwrap_or(false);
+        let is_behind = has_more && pressure == Pressure::Urgent;
+        shared.is_behind.store(is_behind, Ordering::Relaxed);
         // Beside clients that keep the store busy, collection takes at most half of the disk's time.
-        rest = has_more.then(|| if is_quiet { Duration::ZERO } else { start.elapsed() });
+        rest = has_more.then(|| if is_quiet || is_behind { Duration::ZERO } else { start.elapsed() });
     }
 }
 
 impl Shared {
-    /// Waits for `time`, or for a file without records if it `is_wakeful`. Returns false if the thread is to stop.
+    fn above_alarm_bytes(&self) -> u64 {
+        self.disk_space.get().map_or(u64::MAX, |disk_space| disk_space.above_alarm_bytes())
+    }
+
+    /// Waits for `time`, or for new garbage if it `is_wakeful`. Returns false if the thread is to stop.
     fn wait(&self, time: Duration, is_wakeful: bool) -> bool {
-        let waits = |tasks: &mut Tasks| !(tasks.stop || is_wakeful && std::mem::take(&mut tasks.has_empty_file));
+        let waits = |tasks: &mut Tasks| !(tasks.stop || is_wakeful && std::mem::take(&mut tasks.has_garbage));
         !self.wake.wait_timeout_while(lock(&self.tasks), time, waits).unwrap_or_else(PoisonError::into_inner).0.stop
     }
 

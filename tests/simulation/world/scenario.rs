@@ -47,6 +47,8 @@ pub(crate) enum Scenario {
     Isolation,
     /// A node fails and returns among idle queues. They must not make that more work.
     Dormancy,
+    /// Disks are finite, and a node stays away for long. What is kept for it must hold up nobody.
+    Space,
     /// A light load, and no fault. A message must cost one entry.
     Counts,
 }
@@ -57,6 +59,7 @@ impl Scenario {
         let odds = if crate::number("SIMULATION_SCENARIOS").is_some() { 5 } else { 40 };
         match (mutation, Random::new(seed, 70).below(odds)) {
             _ if seed >= crate::logins::FIRST_SEED => None,
+            _ if super::space::SEEDS.contains(&seed) => Some(Self::Space),
             (None, _) if crate::number("SIMULATION_FEATURES").is_some() => Some(Self::Features),
             (None, _) if crate::number("SIMULATION_LEASES").is_some() => Some(Self::MissedBinding),
             (None, drawn) if crate::number("SIMULATION_REDUNDANCY").is_some() => {
@@ -112,6 +115,7 @@ impl Scenario {
         match self {
             Self::Growth => return super::redundancy::grow(options, seed, mutation, verbose),
             Self::Dormancy => return super::dormancy::run(options, &drawn, seed, mutation, verbose),
+            Self::Space => return super::space::run(options, &drawn, seed, mutation, verbose),
             Self::Counts => return super::counts::run(options, &drawn, seed, mutation, verbose),
             Self::Isolation => return super::redundancy::isolate(options, &drawn, seed, mutation, verbose),
             _ => {}

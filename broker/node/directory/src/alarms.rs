@@ -8,6 +8,8 @@
 //! raises its disk alarm: see [`WriteRate`]. A node whose disk fills up anyway restarts once space is free: see
 //! `reserve.rs`.
 //!
+//! What a node only keeps for others goes before its disk alarm is raised: see [`share_disk`].
+//!
 //! `boot/serving.rs` forwards changes to the other nodes and to this node's connections, see [`Watch`] and
 //! `session/io.rs`.
 
@@ -17,7 +19,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use tokio::sync::Notify;
-use warren_cluster::NodeId;
+use warren_cluster::group::{DiskSpace, FreeSpace};
+use warren_cluster::{GroupId, NodeId};
 pub use warren_host::resources::Watermark;
 use warren_host::resources::{self, memory_bytes, resident_bytes};
 use warren_proto::node;
@@ -365,6 +368,27 @@ impl Watch {
             None => {}
         }
         Changes { own: must_report.then_some(own), cluster }
+    }
+}
+
+/// Tells the groups how much space the disk has left, and calls `give_way` for each that has to free some. Never returns.
+///
+/// It runs from the node's start, while [`Watch`] only runs when the node serves clients.
+pub async fn share_disk(alarms: Arc<Alarms>, disk_space: Arc<DiskSpace>, give_way: impl Fn(GroupId)) {
+    let reserve = Reserve::of(&alarms.data_dir);
+    loop {
+        let mut interval = INTERVAL_MAX;
+        if let Some(free) = reserve.free_bytes() {
+            let above_alarm = free.saturating_sub(alarms.disk_needed());
+            let usable = free.saturating_sub(reserve.working_bytes());
+            for group in disk_space.measured(FreeSpace { above_alarm, usable }) {
+                give_way(group);
+            }
+            // The next measurement comes before publishers can have used up half of the room.
+            let filled_ms = above_alarm.saturating_mul(1_000) / FILL_RATE_MAX;
+            interval = Duration::from_millis(filled_ms / 2).clamp(DiskSpace::INTERVAL, INTERVAL_MAX);
+        }
+        tokio::time::sleep(interval).await;
     }
 }
 

@@ -245,7 +245,8 @@ impl Inbox for NodeInbox {
         let Some(replica) = self.directory.mailbox(group) else {
             return Err(Refused(format!("group {group} has no replica here")));
         };
-        // The mailbox bound can be ignored: at most one snapshot of a group is received at a time.
+        // The mailbox bound can be ignored: at most one snapshot of a group is received at a time, and it has to wait for
+        // the disk between two events.
         self.stager.begin(from, offer, move |event| replica.force_send(Inbound::Group(event)))
     }
 }

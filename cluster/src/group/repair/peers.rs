@@ -1,6 +1,6 @@
 //! The questions that replicas ask each other outside of Raft, and the answers.
 //!
-//! They serve a repair, and a group in which a majority has a [salvaged](crate::group::salvage) log. Such a group can
+//! They serve a repair, a replica that would [discard](crate::group::discard) its log, and a group in which a majority has a [salvaged](crate::group::salvage) log. Such a group can
 //! elect no leader that would readmit them. Once *all* voters have answered, the replica with the most up-to-date of
 //! the logs that have no vote takes its vote back, then the next one, until they are a majority. An election needs all
 //! of these, so its winner has every committed entry that is left.
@@ -64,6 +64,20 @@ impl Peers {
     pub(super) fn find(&self, test: impl Fn(&RepairAnswer, &LogSummary) -> bool) -> Option<NodeId> {
         let passes = |answer: &&RepairAnswer| answer.log.as_ref().is_some_and(|log| test(answer, log));
         self.answers.values().find(passes).map(|answer| answer.from)
+    }
+
+    /// Has the next poll ask all peers for the summaries of their logs.
+    pub(in crate::group) fn survey(&mut self) {
+        self.is_survey_due = true;
+    }
+
+    pub(in crate::group) fn is_survey_due(&self) -> bool {
+        self.is_survey_due
+    }
+
+    /// The summary of a peer's log in its latest answer.
+    pub(in crate::group) fn log_of(&self, peer: NodeId) -> Option<&LogSummary> {
+        self.answers.get(&peer)?.log.as_ref()
     }
 
     pub(in crate::group) fn release_memory(&mut self) {
@@ -190,6 +204,7 @@ impl<M: Machine> GroupCore<M> {
             may_have_lost_log: self.may_have_lost_log(),
             is_whole: !self.may_have_lost_log() && !self.lacks_promised_entries() && !lacks_machine,
             lacks_machine,
+            is_repairing: self.is_repairing(),
             lost: Vec::new(),
         }
     }
@@ -198,7 +213,7 @@ impl<M: Machine> GroupCore<M> {
     pub(in crate::group) fn tick_survey(&mut self, ticks: u64) {
         if self.raw.store().state.is_salvaged && ticks.is_multiple_of(RETRY_TICKS) {
             self.forget_answers();
-            self.peers.is_survey_due = true;
+            self.peers.survey();
         }
     }
 

@@ -15,7 +15,7 @@ use warren_cluster::metrics::METRICS;
 use crate::disk::{Disk, RECORDS_PER_LOCK};
 use crate::files::{Appender, Place};
 use crate::places::{Key, Usage};
-use crate::{Error, keys};
+use crate::{Error, WORKING_BYTES, keys};
 
 /// A file is copied if one part in this many is garbage. So the files take at most 5/4 of their records' size.
 const GARBAGE_PART: u64 = 5;
@@ -26,6 +26,35 @@ const SPARE_PART: u64 = 4;
 /// Garbage counts from an eighth of a file's length in a quiet store, and from eight files in a busy one. A file that is
 /// shorter than that eighth is merged with the others.
 const FILE_FACTOR: u64 = 8;
+
+/// How near the garbage in the blob files brings the disk alarm.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Pressure {
+    None,
+    /// The garbage is more than half of what is left above the alarm's limit, so a busy store collects as a quiet one does.
+    High,
+    /// Besides, less is left than twice [`WORKING_BYTES`], which a fast disk writes before the next measurement has an
+    /// effect. Busy groups wait for as long as there is something to collect.
+    Urgent,
+}
+
+impl Pressure {
+    pub(super) fn of(disk: &Disk, above_alarm_bytes: u64) -> Self {
+        let garbage_bytes = garbage_bytes(&disk.places().files);
+        Self::with_garbage(garbage_bytes, disk.file_len, above_alarm_bytes)
+    }
+
+    fn with_garbage(garbage_bytes: u64, file_len: u64, above_alarm_bytes: u64) -> Self {
+        // The oldest file of a backlog is always partly garbage, and goes by itself.
+        if garbage_bytes <= 2 * file_len || garbage_bytes <= above_alarm_bytes / 2 {
+            Self::None
+        } else if above_alarm_bytes >= 2 * WORKING_BYTES {
+            Self::High
+        } else {
+            Self::Urgent
+        }
+    }
+}
 
 /// What the upkeep thread remembers between steps.
 #[derive(Default)]
@@ -39,13 +68,17 @@ pub(super) fn live_bytes(disk: &Disk) -> u64 {
     disk.places().files.values().map(|usage| usage.live).sum()
 }
 
+/// The space in complete files that no record needs.
+fn garbage_bytes(files: &BTreeMap<u32, Usage>) -> u64 {
+    files.values().filter_map(|usage| usage.len?.checked_sub(usage.live)).sum()
+}
+
 impl Collector {
     /// Deletes the empty files, and copies records of about one file's length. Returns whether it has tried to copy any.
-    pub(super) fn step(&mut self, disk: &Disk, is_quiet: bool) -> Result<bool, Error> {
+    pub(super) fn step(&mut self, disk: &Disk, is_quiet: bool, pressure: Pressure) -> Result<bool, Error> {
         delete_empty_files(disk, is_quiet)?;
         let files = disk.places().files.clone();
-        let garbage = files.values().filter_map(|usage| usage.len?.checked_sub(usage.live));
-        METRICS.garbage_bytes.set(garbage.sum::<u64>().cast_signed());
+        METRICS.garbage_bytes.set(garbage_bytes(&files).cast_signed());
         let free = warren_host::resources::free_bytes(&disk.files.directory).unwrap_or(u64::MAX);
         self.failed.retain(|file, (live, free_then)| {
             files.get(file).is_some_and(|usage| usage.live == *live) && free < free_then.saturating_add(disk.file_len)
@@ -54,7 +87,7 @@ impl Collector {
             // A store that was set aside may share the file. Its copy would then free nothing.
             !self.failed.contains_key(&file) && fs::metadata(disk.files.path(file)).is_ok_and(|file| file.nlink() == 1)
         };
-        let chosen = choose(&files, disk.file_len, free, is_quiet, may_copy);
+        let chosen = choose(&files, disk.file_len, free, is_quiet || pressure != Pressure::None, may_copy);
         if chosen.is_empty() {
             return Ok(false);
         }
@@ -167,6 +200,21 @@ fn copy(disk: &Disk, number: u32, records: &[(Place, Key)]) -> Result<(Vec<Place
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn garbage_presses_only_near_the_alarm() {
+        const MIB: u64 = 1 << 20;
+        for (garbage_mib, above_alarm_mib, expected) in [
+            (500, 1_000, Pressure::None),
+            (501, 1_000, Pressure::High),
+            (100_000, 128, Pressure::High),
+            (64, 127, Pressure::Urgent),
+            (16, 0, Pressure::None),
+        ] {
+            let pressure = Pressure::with_garbage(garbage_mib * MIB, 8 * MIB, above_alarm_mib * MIB);
+            assert_eq!(pressure, expected, "{garbage_mib} MiB of garbage, {above_alarm_mib} MiB left");
+        }
+    }
 
     #[test]
     fn a_step_takes_the_emptiest_files_that_fit() {

@@ -83,12 +83,12 @@ fn a_copy_that_has_failed_is_not_tried_again_until_its_file_changes() -> Result<
         .and_then(|()| std::os::unix::fs::symlink("/proc/self/mem", &unreadable))
         .expect("a link");
     let mut collector = Collector::default();
-    assert!((0..100).any(|_| collector.step(&store.disk, true) == Ok(false)));
+    assert!((0..100).any(|_| collector.step(&store.disk, true, Pressure::None) == Ok(false)));
     assert!(stored(&store) < 2 * BYTES / GROUPS + 2 * MIB && unreadable.is_symlink());
     store.write(&[remove(1, 1, 1..2)], false)?;
-    assert_eq!(collector.step(&store.disk, true), Ok(true));
+    assert_eq!(collector.step(&store.disk, true, Pressure::None), Ok(true));
     store.write(&[0, 1].map(|group| remove(group, 1, 1..last + 1)), false)?;
-    assert!(collector.step(&store.disk, true).is_ok() && !unreadable.is_symlink());
+    assert!(collector.step(&store.disk, true, Pressure::None).is_ok() && !unreadable.is_symlink());
     Ok(())
 }
 

@@ -19,8 +19,11 @@ use warren_host::resources::free_bytes;
 const BYTES_MAX: u64 = 128 << 20;
 /// On small disks, the reserve is 1/16 of the file system.
 const PART: u64 = 16;
-/// A node does not start with less free space than this.
-const START_BYTES_MIN: u64 = 8 << 20;
+/// A node does not start with less free space than this: twice the store's journal ring, for that and for the small files
+/// of a start. Only a node that runs can free what it has kept for others.
+const START_BYTES_MIN: u64 = 2 << 20;
+/// A snapshot leaves at least this much of the disk to the store: a blob file, and a memtable's flush.
+const WORKING_BYTES_MIN: u64 = 16 << 20;
 /// After the node has failed on a full disk, its next start waits until the free space has grown by this many bytes, or
 /// has reached [`ENOUGH_BYTES`].
 const RETRY_BYTES: u64 = 16 << 20;
@@ -68,6 +71,11 @@ impl Reserve {
     pub(super) fn free_bytes(&self) -> Option<u64> {
         let missing = if self.file.exists() { 0 } else { self.bytes };
         Some(free_bytes(&self.data_dir)?.saturating_sub(missing))
+    }
+
+    /// The free space that a snapshot must leave, so that the store goes on working and the reserve stays.
+    pub(super) fn working_bytes(&self) -> u64 {
+        (self.bytes / 2).max(WORKING_BYTES_MIN)
     }
 
     /// Deletes the reserve if almost no space is left, or makes it again.

@@ -232,6 +232,7 @@ impl Handle {
         let environment = self.environment.upgrade().ok_or(Refused::Closed)?;
         let (state, queue) = (std::mem::replace(&mut inner.state, State::Gone), inner.queue.clone());
         drop(inner);
+        environment.options.disk_space.forget(self.group);
         let (statistics, io) = (environment.directory.statistics(), &environment.io);
         match (state, message) {
             (State::Gone, _) => return Err(Refused::Closed),

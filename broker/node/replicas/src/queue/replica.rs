@@ -357,6 +357,11 @@ impl QueueReplica {
         self.own_counts()
     }
 
+    /// See [`GroupShell::discard_log`]. Only [`QueueReplica::abandon`] may follow.
+    pub(super) fn discard_log(&mut self) {
+        self.shell.discard_log();
+    }
+
     /// Frees memory that is only needed while the queue is active.
     pub fn release_memory(&mut self) {
         self.driver.release_memory();

@@ -14,6 +14,8 @@
 //!
 //! The supervisor also decides when an idle replica falls dormant: see `handle.rs`.
 //!
+//! A replica that has discarded its log, to make room for a snapshot, is restarted in the same way.
+//!
 //! A replica repairs records that it cannot read. Other storage errors stop or restart the node.
 
 use std::sync::Arc;
@@ -216,9 +218,21 @@ impl SupervisedReplica {
             _ => None,
         };
         match (self.try_run(now_ms, |replica| replica.handle(message, now_ms)), last) {
+            (Some(Ok(())), None) => {
+                self.discard_log_if_due(now_ms);
+                Ok(())
+            }
             (Some(result), _) => result,
             (None, Some(last)) => self.handle_stopped(last, now_ms),
             (None, None) => Ok(()),
+        }
+    }
+
+    /// Empties and restarts the replica, if its disk needs the room for a snapshot and its peers have its entries.
+    fn discard_log_if_due(&mut self, now_ms: u64) {
+        let is_due = self.replica().is_some_and(|replica| replica.core().must_discard_log());
+        if is_due && self.run(now_ms, QueueReplica::discard_log).is_some() {
+            self.stop(true);
         }
     }
 

@@ -186,6 +186,7 @@ impl ReplicasActor {
                 down_after_ticks: SILENT_TICKS,
                 options: Options {
                     skipped_entries: env.skipped_entries,
+                    disk_space: env.queue_options.disk_space.clone(),
                     panics_on: env.queue_options.panics_on.clone(),
                     ..Options::default()
                 },

@@ -3,10 +3,12 @@
 #   cluster.sh up          build, start, and wait until it serves clients
 #   cluster.sh down        stop all nodes in order; their data stays
 #   cluster.sh status      which nodes run, and what they say of the cluster
-#   cluster.sh kill N      SIGKILL node N; here and for freeze and start, zoneN means all nodes of that zone
+#   cluster.sh kill N      SIGKILL node N; here and for freeze, hang and start, zoneN means all nodes of that zone
 #   cluster.sh freeze N    SIGSTOP node N: it keeps its connections, and answers nobody
-#   cluster.sh start N     start node N again, or let it go on if it is frozen
-#   cluster.sh drill [S]   for S (30) seconds, kill and freeze nodes while clients work; then account for every message
+#   cluster.sh hang N      let the disk of node N hang: the node runs on, and none of its syncs ends
+#   cluster.sh start N     start node N again, or let it go on if it is frozen or its disk hangs
+#   cluster.sh drill [S]   for S (30) seconds, kill and freeze nodes and hang their disks while clients work;
+#                          then account for every message
 #   cluster.sh drill S amqp10 the same over AMQP 1.0
 #   cluster.sh drill S mqtt   the same with persistent MQTT sessions and QoS 2
 #   cluster.sh drill S stomp  the same over STOMP, with receipts
@@ -124,12 +126,17 @@ ctl_of() { local n=$1; shift; "$BIN/warren" ctl --config "$(file_of "$n")" "$@";
 
 is_frozen() { grep -q '^State:[[:space:]]*T' "/proc/$1/status" 2>/dev/null; }
 
-# Prints the number of the first node that runs and is not frozen.
+is_hung() { [ -e "$DIR/node$1/hung" ]; }
+
+# Prints the number of the first node that runs and is not frozen. A node whose disk hangs is the last choice.
 any_node() {
-  local n pid
+  local n pid hung=
   for n in "${NODES[@]}"; do
-    if pid=$(pid_of "$n") && ! is_frozen "$pid"; then echo "$n"; return; fi
+    if ! pid=$(pid_of "$n") || is_frozen "$pid"; then continue; fi
+    if ! is_hung "$n"; then echo "$n"; return; fi
+    hung=$n
   done
+  if [ -n "$hung" ]; then echo "$hung"; return; fi
   die "No node of $DIR runs: $0 up"
 }
 
@@ -250,16 +257,42 @@ check_ports() {
   check_port "$(wss_port "$1")" WARREN_WSS_BASE
 }
 
-# Starts node N, or lets it go on if it runs and may be frozen.
+# Builds the library that lets a node's syncs wait while its file `hung` exists. Fails if there is no C compiler.
+build_slow_disk() {
+  [ ! -e "$DIR/slow_disk.so" ] || return 0
+  cc -shared -fPIC -O2 -o "$DIR/slow_disk.$$" "$TOP/tests/bench/slow_disk.c" -ldl 2>/dev/null &&
+    mv "$DIR/slow_disk.$$" "$DIR/slow_disk.so"
+}
+
+# Whether node N runs with that library.
+can_hang() {
+  local pid
+  pid=$(pid_of "$1") && grep -qF "$DIR/slow_disk.so" "/proc/$pid/maps"
+}
+
+hang() {
+  local n
+  for n; do
+    can_hang "$n" || die "The disk of node $n cannot hang: that needs a node that runs, cc, and no LD_PRELOAD at its start"
+    touch "$DIR/node$n/hung"
+  done
+}
+
+# Starts node N, or lets it go on if it runs and may be frozen or have a hung disk.
 launch() {
-  local n=$1 pid
+  local n=$1 pid preload=()
+  rm -f "$DIR/node$n/hung"
   if pid=$(pid_of "$n"); then
     kill -CONT "$pid"
     return
   fi
   [ -x "$BIN/warren" ] || die "There is no program $BIN/warren"
   ulimit -n "$(ulimit -Hn)" 2>/dev/null || true
-  setsid "$BIN/warren" --config "$(file_of "$n")" >>"$DIR/node$n/log" 2>&1 </dev/null &
+  # The loader would split a path with a space or a colon.
+  if [ -z "${LD_PRELOAD+set}" ] && [[ $DIR != *[\ :]* ]] && build_slow_disk; then
+    preload=("LD_PRELOAD=$DIR/slow_disk.so" SYNC_MS=1e12 "SLOW_WHILE=$DIR/node$n/hung")
+  fi
+  setsid env "${preload[@]}" "$BIN/warren" --config "$(file_of "$n")" >>"$DIR/node$n/log" 2>&1 </dev/null &
   echo $! >"$DIR/node$n/pid"
 }
 
@@ -414,6 +447,7 @@ replace() {
 down() {
   local n pid pids=() late=0
   for n in "${NODES[@]}"; do
+    rm -f "$DIR/node$n/hung"
     if pid=$(pid_of "$n"); then
       { kill -TERM "$pid" && kill -CONT "$pid"; } 2>/dev/null || true
       pids+=("$n:$pid")
@@ -439,7 +473,7 @@ status() {
   local n pid
   for n in "${NODES[@]}"; do
     if pid=$(pid_of "$n"); then
-      echo "node $n: pid $pid, AMQP 127.0.0.1:$(amqp_port "$n")$(! is_frozen "$pid" || echo ', frozen')"
+      echo "node $n: pid $pid, AMQP 127.0.0.1:$(amqp_port "$n")$(! is_frozen "$pid" || echo ', frozen')$(! is_hung "$n" || echo ', its disk hangs')"
     else
       echo "node $n: down"
     fi
@@ -466,7 +500,7 @@ declare_idle() {
   rm "$DIR/idle.json"
 }
 
-# Each node is killed and frozen in turn, one at a time.
+# Each node in turn is killed, is frozen, and has a hung disk, one at a time.
 drill() {
   local seconds=$1 scheme=$2 n pid turn arguments=(--queues 3 --rate "$DRILL_RATE") what='3 durable queues'
   case $scheme in
@@ -482,7 +516,7 @@ drill() {
   esac
   any_node >/dev/null
   for n in "${NODES[@]}"; do
-    if ! pid=$(pid_of "$n") || is_frozen "$pid"; then die "A drill begins with all nodes at work: $0 start $n"; fi
+    if ! pid=$(pid_of "$n") || is_frozen "$pid" || is_hung "$n"; then die "A drill begins with all nodes at work: $0 start $n"; fi
   done
   [ "$DRILL_IDLE" = 0 ] || declare_idle
   if [ "$seconds" = growth ]; then
@@ -503,13 +537,18 @@ drill() {
     die "A drill of $seconds seconds? 1 to $DRILL_S_MAX, or growth"
   fi
   for n in "${NODES[@]}"; do arguments+=(--uri "$scheme://guest:guest@127.0.0.1:$("${scheme}_port" "$n")"); done
-  for turn in 0 1; do
+  for turn in 0 1 2; do
     for n in "${NODES[@]}"; do
-      if [ $(((n + turn) % 2)) -eq 1 ]; then
-        arguments+=(--fault "node $n killed" "$SELF kill $n" "$SELF start $n")
-      else
-        arguments+=(--fault "node $n frozen" "$SELF freeze $n" "$SELF start $n")
-      fi
+      case $(((n + turn) % 3)) in
+        1) arguments+=(--fault "node $n killed" "$SELF kill $n" "$SELF start $n") ;;
+        2) arguments+=(--fault "node $n frozen" "$SELF freeze $n" "$SELF start $n") ;;
+        0)
+          if can_hang "$n"; then
+            arguments+=(--fault "disk $n hung" "$SELF hang $n" "$SELF start $n")
+          else
+            say "The disk of node $n will not hang: that needs cc, and no LD_PRELOAD at the node's start."
+          fi ;;
+      esac
     done
   done
   say "For $seconds s, 9 publishers and 9 consumers work on $what while nodes fail. Ctrl-C ends it early."
@@ -529,12 +568,13 @@ case ${1:-} in
   down) down ;;
   status) status ;;
   drill) drill "${2:-30}" "${3:-amqp}" ;;
-  kill | freeze | start)
+  kill | freeze | hang | start)
     n=$(numbers "${2:-}") || exit
     read -ra chosen <<<"$n"
     case $1 in
       kill) signal KILL "${chosen[@]}" ;;
       freeze) signal STOP "${chosen[@]}" ;;
+      hang) hang "${chosen[@]}" ;;
       start) start "${chosen[@]}" ;;
     esac ;;
   logs)

@@ -55,6 +55,7 @@ mod ready;
 mod repair;
 pub mod salvage;
 pub mod shell;
+mod sickness;
 mod spare;
 pub mod staging;
 mod storage;
@@ -119,7 +120,7 @@ pub struct GroupCore<M: Machine> {
     /// This replica was removed while it was the leader, and has not seen a new leader since.
     was_removed_as_leader: bool,
     /// The next poll must tell the voters that this replica has stepped down.
-    announces_removal: bool,
+    announces_step_down: bool,
     options: Options,
     raw: RawNode<LogView>,
     machine: M,
@@ -147,6 +148,7 @@ pub struct GroupCore<M: Machine> {
     snapshot_bytes: u64,
     /// Peers whose node is not reachable.
     unreachable: Vec<NodeId>,
+    sick: sickness::Sick,
     /// Whether the commit index may be ahead of the stored one.
     has_unstored_commit: bool,
     /// For each peer with an unacknowledged snapshot, the snapshot's index.
@@ -272,7 +274,7 @@ impl<M: Machine> GroupCore<M> {
     /// Whether [`Event::Tick`] is needed.
     pub fn is_active(&self) -> bool {
         let raft = &self.raw.raft;
-        let leads_on = self.active_ticks > 0 || raft.lead_transferee.is_some();
+        let leads_on = self.active_ticks > 0 || raft.lead_transferee.is_some() || self.must_give_way();
         let stands = raft.promotable() || self.was_removed_as_leader;
         (self.leader().is_none() && stands)
             || self.leader_expiry_ticks.is_some()
@@ -439,6 +441,8 @@ impl<M: Machine> GroupCore<M> {
                 self.probe_peer(peer);
             }
             Event::PeerLinkReset(peer) => self.probe_peer(peer),
+            Event::SickNodes(nodes) => self.set_sick_nodes(nodes),
+            Event::Campaign if self.campaigns_last() => {}
             Event::Campaign => self.campaign(),
             Event::SnapshotStaged { message, generation, chunks } => {
                 self.staged = Some((generation, chunks));
@@ -488,6 +492,9 @@ impl<M: Machine> GroupCore<M> {
                 from = message.from,
                 "a peer sent a misaddressed or implausible Raft message"
             );
+            return;
+        }
+        if self.sheds(&message) {
             return;
         }
         if matches!(message.get_msg_type(), MessageType::MsgReadIndex | MessageType::MsgReadIndexResp) {
@@ -582,6 +589,7 @@ impl<M: Machine> GroupCore<M> {
             // second `PeerDown` will arrive.
             self.forget_leader();
         }
+        self.watch_sick_leader();
     }
 
     fn tick(&mut self) {
@@ -589,6 +597,7 @@ impl<M: Machine> GroupCore<M> {
             self.tick_repair();
         } else if self.raw.raft.state == StateRole::Leader {
             self.tick_leader();
+            self.step_down_if_overdue();
         } else if self.may_have_lost_log() {
             self.tick_log_loss();
         } else if let Some(ticks) = self.leader_expiry_ticks {
@@ -601,7 +610,7 @@ impl<M: Machine> GroupCore<M> {
             if self.election_in_ticks == 0 {
                 self.campaign();
                 self.report_missing_entries();
-                self.announces_removal = self.was_removed_as_leader;
+                self.announces_step_down = self.was_removed_as_leader;
                 self.pause_elections();
             } else {
                 self.election_in_ticks -= 1;
@@ -676,6 +685,9 @@ impl<M: Machine> GroupCore<M> {
 
     /// Shortens the backoff, because the next election is likely to succeed.
     fn expedite_election(&mut self) {
+        if self.campaigns_last() {
+            return;
+        }
         let soon = self.next_random() % self.first_election_pause_max();
         self.election_in_ticks = self.election_in_ticks.min(soon);
     }
@@ -689,36 +701,42 @@ impl<M: Machine> GroupCore<M> {
     /// Staggers the members' first campaigns by their rank, so that split votes are rare.
     fn restart_election_timer(&mut self) {
         self.elections_without_result = 0;
-        let up = self.members.iter().filter(|member| !self.unreachable.contains(member));
-        let rank = up.take_while(|member| **member != self.node).count();
+        let before_this = self.members.iter().take_while(|member| **member != self.node);
+        let rank = before_this.filter(|member| !self.is_down(**member) && !self.is_sick(**member)).count();
         self.election_in_ticks = rank as u64;
+        if self.campaigns_last() {
+            self.election_in_ticks += sickness::CAMPAIGN_DELAY_TICKS;
+        }
     }
 
-    /// In a new group, delays this replica's campaign so that the preferred leader `to` goes first, if it is reachable.
+    /// In a new group, delays this replica's campaign so that the preferred leader `to` goes first, if it is reachable
+    /// and healthy.
     ///
     /// The members open their replicas at different times, and a replica that opens late misses earlier vote requests.
     pub fn let_campaign_first(&mut self, to: NodeId) {
-        if self.raw.raft.term == 0 && !self.unreachable.contains(&to) {
+        if self.raw.raft.term == 0 && !self.is_down(to) && !self.is_sick(to) {
             self.election_in_ticks += FIRST_ELECTION_DELAY_TICKS;
         }
     }
 
-    /// Whether the whole log is committed and applied, and every reachable follower has acknowledged both the entries
-    /// and the commit index.
+    /// Whether the whole log is committed and applied, and every follower that is reachable and healthy has acknowledged
+    /// both the entries and the commit index.
     fn is_replicated(&self) -> bool {
         let raft = &self.raw.raft;
         let last = raft.raft_log.last_index();
         let knows = |progress: &raft::Progress| progress.matched == last && progress.committed_index == last;
         raft.raft_log.committed == last
             && self.applied == last
-            && raft
-                .prs()
-                .iter()
-                .all(|(peer, progress)| *peer == self.node || knows(progress) || self.unreachable.contains(peer))
+            && raft.prs().iter().all(|(peer, progress)| {
+                *peer == self.node || knows(progress) || self.is_down(*peer) || self.is_sick(*peer)
+            })
     }
 
     fn campaign(&mut self) {
+        // The requests for votes would only pile up behind a write that may never end.
+        let waits_for_sick_disk = self.is_sick(self.node) && !self.writes_in_flight.is_empty();
         if self.raw.raft.state != StateRole::Leader
+            && !waits_for_sick_disk
             && self.raw.raft.promotable()
             && self.may_campaign()
             && let Err(error) = self.raw.campaign()

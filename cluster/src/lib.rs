@@ -4,6 +4,7 @@
 //! [`machine::Machine`], and envelopes carry opaque bytes to mailboxes.
 
 pub mod admission;
+pub mod disk_health;
 pub mod group;
 pub mod inline;
 pub mod liveness;

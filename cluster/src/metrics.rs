@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use prometheus::core::Collector;
-use prometheus::{Counter, Histogram, HistogramOpts, IntCounter, IntGauge};
+use prometheus::{Counter, Gauge, Histogram, HistogramOpts, IntCounter, IntGauge};
 
 /// The bounds of histograms of times, in seconds.
 const SECONDS: [f64; 15] =
@@ -32,6 +32,7 @@ pub struct Metrics {
     pub(crate) read: Times,
     pub(crate) batch_bytes: Histogram,
     pub(crate) waiting_bytes: IntGauge,
+    pub(crate) write_age_seconds: Gauge,
     pub(crate) stall_seconds: Counter,
     pub(crate) elections: IntCounter,
     pub(crate) repairs: IntCounter,
@@ -71,6 +72,10 @@ impl Metrics {
             waiting_bytes: register(IntGauge::new(
                 "warren_log_waiting_bytes",
                 "Bytes that wait for the next write to the log",
+            )),
+            write_age_seconds: register(Gauge::new(
+                "warren_log_write_age_seconds",
+                "Time for which the running write to the log has lasted, beyond what its size explains",
             )),
             stall_seconds: register(Counter::new(
                 "warren_log_stall_seconds_total",

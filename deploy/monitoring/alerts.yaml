@@ -54,6 +54,17 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "A tenth of the syncs on {{ $labels.instance }} take longer than 100 ms"
+      - alert: WarrenDiskSick
+        expr: warren_disk_sick > 0
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "The disk of {{ $labels.instance }} hangs or is far slower than the others, and the node has given up leading"
+      - alert: WarrenDiskHangs
+        expr: warren_log_write_age_seconds > 10
+        labels: { severity: critical }
+        annotations:
+          summary: "A write to the log of {{ $labels.instance }} has not ended for {{ $value }} s"
       - alert: WarrenDiskFills
         expr: predict_linear(rabbitmq_disk_space_available_bytes[1h], 4 * 3600) < rabbitmq_disk_space_available_limit_bytes
         for: 15m

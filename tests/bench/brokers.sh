@@ -123,7 +123,7 @@ pids_of() {
 
 # start BROKER: starts an empty cluster, after checking for running brokers that would distort the measurement.
 start() {
-  local other busy pid slower=(env) script=$WARREN_BIN/deploy/cluster.sh
+  local other busy pid slower=(env LD_PRELOAD=) script=$WARREN_BIN/deploy/cluster.sh
   for other in warren rabbitmq mosquitto; do
     [ -n "$(pids_of $other)" ] || continue
     busy="Something listens on port $(base_of $other) or one of the next"

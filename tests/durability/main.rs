@@ -42,6 +42,7 @@ mod refusals;
 mod releases;
 mod renewals;
 mod repair;
+mod sick_disks;
 mod slow_disks;
 mod starts;
 mod stomp;

@@ -26,7 +26,7 @@ fn body(number: u32) -> String {
 }
 
 /// Returns the paths of the library to preload, and of the file that switches it on.
-fn slow_disk(cluster: &Cluster) -> [String; 2] {
+pub(crate) fn slow_disk(cluster: &Cluster) -> [String; 2] {
     let [library, switch] = ["slow_disk.so", "slow"].map(|name| cluster.path(0).join(name).display().to_string());
     let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("bench/slow_disk.c");
     let status = Command::new("cc").args(["-shared", "-fPIC", "-o", &library]).arg(source).arg("-ldl").status();
@@ -35,7 +35,7 @@ fn slow_disk(cluster: &Cluster) -> [String; 2] {
 }
 
 /// Starts a cluster. Returns for each node the file that stops its syncs. The HTTP API is at the address for TLS.
-fn start_with_switches() -> (Cluster, [String; NODES]) {
+pub(crate) fn start_with_switches() -> (Cluster, [String; NODES]) {
     let mut cluster = Cluster::prepare(&[]);
     let [library, switch] = slow_disk(&cluster);
     let switches = std::array::from_fn(|node| format!("{switch}{node}"));
@@ -44,10 +44,11 @@ fn start_with_switches() -> (Cluster, [String; NODES]) {
         cluster.spawn_with(node, &[("LD_PRELOAD", &library), ("SYNC_MS", "3600000"), ("SLOW_WHILE", switch), api]);
     }
     cluster.await_healthy();
+    cluster.begin_faults();
     (cluster, switches)
 }
 
-fn connect(cluster: &Cluster, node: usize) -> Client {
+pub(crate) fn connect(cluster: &Cluster, node: usize) -> Client {
     let mut client = cluster.login(node).connect();
     let channel = client.channel();
     client.confirm(channel);

@@ -36,6 +36,8 @@ SERIES = {
         ("rabbitmq_alarms_memory_used_watermark", "0x60", "0x60"),
     ],
     "WarrenMessagesLost": [("warren_lost_entries_total", "0x60", "1x60")],
+    "WarrenDiskSick": [("warren_disk_sick", "0x60", "1x60")],
+    "WarrenDiskHangs": [("warren_log_write_age_seconds", "0x60", "11x60")],
     "WarrenClockOff": [("warren_clock_skewed", "0x60", "1x60")],
 }
 

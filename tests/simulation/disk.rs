@@ -9,6 +9,7 @@ use std::task::Poll;
 
 use bytes::Bytes;
 use warren_cluster::GroupId;
+use warren_cluster::disk_health::{Sample, WriteTimes};
 use warren_cluster::group::salvage;
 use warren_cluster::log::bodies::{BodyKey, Stripped};
 use warren_cluster::log::memory::MemoryStore;
@@ -19,6 +20,7 @@ use warren_cluster::log::{Error, LogEntry, LogStore, ReplicaState, Write};
 use warren_directory::copies::{self, Copies};
 use warren_replicas::queue::bodies::find_bodies;
 
+use super::logins::WALL_MS;
 use super::mutation::Mutation;
 use super::random::Random;
 use super::volume::Volume;
@@ -258,6 +260,9 @@ struct Queue {
     waiting: Backlog,
     /// The requests of the write in progress.
     writing: Vec<Request>,
+    /// The times of the writes that the simulation has scheduled. An inline write takes no time.
+    times: WriteTimes,
+    is_timed: bool,
 }
 
 /// Replaces the log's writer and reader threads.
@@ -292,7 +297,19 @@ impl Disk {
             return false;
         }
         queue.writing = queue.waiting.take(self.batch_bytes_max, false);
+        queue.times.begin(0, WALL_MS.get());
+        queue.is_timed = true;
         true
+    }
+
+    /// Whether a write is in progress.
+    pub(crate) fn is_writing(&self) -> bool {
+        self.queue.lock().expect("one thread").is_timed
+    }
+
+    /// The times of the writes since the last call.
+    pub(crate) fn take_sample(&self) -> Sample {
+        self.queue.lock().expect("one thread").times.take_sample(WALL_MS.get())
     }
 
     /// Completes the write in progress and notifies its requesters.
@@ -312,7 +329,13 @@ impl Disk {
     }
 
     fn carry_out(&self) -> Result<(), Error> {
-        let batch = std::mem::take(&mut self.queue.lock().expect("one thread").writing);
+        let mut queue = self.queue.lock().expect("one thread");
+        let batch = std::mem::take(&mut queue.writing);
+        if std::mem::take(&mut queue.is_timed) {
+            queue.times.end(batch.iter().any(|request| request.sync), WALL_MS.get());
+        }
+        drop(queue);
+
         let mut writes = Vec::new();
         let mut done = Vec::new();
         let mut sync = false;

@@ -221,6 +221,16 @@ fn random_seeds_with_the_stream_protocol_violate_no_invariant() {
     assert!(sum.chunked > 0 && (sum.stepped_down > 0 || done < 10), "nothing happened");
 }
 
+/// Runs a fifth as many seeds, or for a fifth of the time.
+#[test]
+fn random_seeds_with_sick_disks_violate_no_invariant() {
+    let (first, count, limit) = wanted_seeds();
+    let (done, violations, sum) = seeds(world::sickness::SEEDS.start + first, count.div_ceil(5), limit / 5);
+    println!("with sick disks: {done} runs, {} measured handovers", sum.sick_leaders);
+    assert!(violations.is_empty(), "{violations:?}");
+    assert!(sum.sick_leaders > 0 || done < 20, "nothing happened");
+}
+
 /// Runs a tenth as many seeds, or for a tenth of the time.
 #[test]
 fn random_seeds_with_login_backends_violate_no_invariant() {

@@ -3,6 +3,7 @@
 use bytes::{BufMut as _, Bytes, BytesMut};
 use prost::Message as _;
 use warren_cluster::NodeId;
+use warren_cluster::disk_health::Sample;
 use warren_cluster::log::Write;
 use warren_cluster::log::bodies::Change;
 use warren_cluster::machine::Meta;
@@ -139,6 +140,14 @@ pub(crate) enum Mutation {
     HidesResend,
     /// A leader counts itself as confirmed as soon as it has asked.
     ConfirmsItself,
+    /// A node judges its disk only by the writes that have ended.
+    IgnoresRunningWrite,
+    /// A node says that its disk is quick, whatever it has measured.
+    ClaimsQuickDisk,
+    /// A queue's running replicas are not told that a disk is sick.
+    FollowsSickLeader,
+    /// A node whose disk hangs keeps the clients that it cannot serve.
+    KeepsStuckClients,
     /// A node that lags makes the others wait at every barrier.
     NeverDefers,
     /// A node that has deferred a barrier does not make its clients wait.
@@ -231,7 +240,7 @@ pub(crate) enum Mutation {
     SkipsLocally,
 }
 
-pub(crate) const ALL: [Mutation; 103] = [
+pub(crate) const ALL: [Mutation; 107] = [
     Mutation::NeverSyncs,
     Mutation::ForgetsVote,
     Mutation::ForgetsTail,
@@ -290,6 +299,10 @@ pub(crate) const ALL: [Mutation; 103] = [
     Mutation::ForgetsLeased,
     Mutation::HidesResend,
     Mutation::ConfirmsItself,
+    Mutation::IgnoresRunningWrite,
+    Mutation::ClaimsQuickDisk,
+    Mutation::FollowsSickLeader,
+    Mutation::KeepsStuckClients,
     Mutation::NeverDefers,
     Mutation::ServesOutdated,
     Mutation::KeepsLease,
@@ -383,6 +396,9 @@ impl Mutation {
             | Self::StagesWithoutRoom
             | Self::NeverConfirmsCopies
             | Self::DiscardsUnmarked => crate::world::space::SEEDS.start,
+            Self::IgnoresRunningWrite | Self::ClaimsQuickDisk | Self::FollowsSickLeader | Self::KeepsStuckClients => {
+                crate::world::sickness::SEEDS.start
+            }
             Self::FailsOpen | Self::NeverRevokes | Self::ExtendsTokens | Self::LosesAnswers | Self::KeepsConsumers => {
                 crate::logins::FIRST_SEED
             }
@@ -398,6 +414,17 @@ impl Mutation {
             Self::CommitsAbort => crate::client::stomp::FIRST_SEED,
             Self::ForgetsProducer | Self::SkipsStepDown | Self::SkipsLocally => crate::client::stream::FIRST_SEED,
             _ => 1,
+        }
+    }
+
+    /// Applies the mutations of what a node measures of its disk.
+    pub(crate) fn spoil_sample(mutation: Option<Self>, sample: Sample) -> Sample {
+        match mutation {
+            Some(Self::IgnoresRunningWrite) => Sample { running_ms: sample.running_ms.map(|_| 0), ..sample },
+            Some(Self::ClaimsQuickDisk) => {
+                Sample { slowest_ms: Some(0), running_ms: sample.running_ms.map(|_| 0), ..sample }
+            }
+            _ => sample,
         }
     }
 

@@ -26,6 +26,7 @@ use warren_machines::metadata::{
 };
 use warren_proto::node::{AdminForward, AdminRows};
 use warren_proto::record::SessionId;
+use warren_replicas::disk_watch::DiskWatch;
 use warren_replicas::node::{Forwarded, NodeInbox, Reports};
 use warren_replicas::queue::environment::Environment;
 use warren_replicas::queue::replica::QueueReplica;
@@ -34,7 +35,7 @@ use warren_replicas::queue::transient::TransientQueue;
 use warren_replicas::queue::{Kinds, WakeSchedule};
 use warren_replicas::replicas::exchange::ExchangeRoutes;
 use warren_replicas::replicas::metadata::{
-    Announcement, Decision, ExchangeStep, MetadataReplica, NO_MAJORITY, PeerEvent, Recovery, Rollout, Setup, Updates,
+    Announcement, Decision, ExchangeStep, MetadataReplica, PeerEvent, Recovery, Rollout, Setup, Updates,
 };
 use warren_replicas::replicas::owner::Owner;
 use warren_replicas::replicas::sweep::Sweep;
@@ -53,6 +54,7 @@ use super::mutation::Mutation;
 use super::options::Options;
 use super::random::Random;
 use super::wire::Net;
+use super::world::sickness::Illness;
 
 mod connection;
 mod queues;
@@ -88,8 +90,8 @@ pub(crate) struct Node {
     pub(crate) skipped_entries: Vec<u64>,
     /// The node's disk is slow until this time.
     pub(crate) slow_until_us: u64,
-    /// How much longer each write takes.
-    pub(crate) sick_us: u64,
+    /// The latest ailment of the node's disk.
+    pub(crate) illness: Option<Illness>,
     /// Whether the node's host is up, even if its process is not running.
     pub(crate) host_up: bool,
     /// Whether a start of the process is pending.
@@ -307,6 +309,7 @@ impl NodeProcess {
             admin: Arc::new(NoOperators),
             alarms,
             stager: SnapshotStager::new(node.store.clone(), disk.clone(), disk_space.clone(), incarnation),
+            disk_watch: Arc::new(DiskWatch::new(directory.clone(), view.clone(), disk.clone())),
         });
         directory.register(GROUP, Arc::new(slot.clone()));
         let environment = Arc::new(Environment {
@@ -361,7 +364,7 @@ impl NodeProcess {
     }
 
     pub(crate) fn accepts_clients(&self) -> bool {
-        self.is_ready() && !self.metadata.is_cut_off()
+        self.is_ready() && self.metadata.cut_off().is_none()
     }
 
     /// Whether the node has joined its cluster.
@@ -552,7 +555,11 @@ impl NodeProcess {
                 assert!(self.queues.insert(group, *replica).is_none(), "a replica has one actor");
                 return self.queues.get_mut(&group).map_or(Ok(()), |replica| replica.begin(wall_ms));
             }
-            (Target::Queue(group), Letter::Inbound(message)) => {
+            (Target::Queue(group), Letter::Inbound(mut message)) => {
+                if self.mutation == Some(Mutation::FollowsSickLeader) && matches!(message, Inbound::DrainChanged(_)) {
+                    // A message without an effect, because the replica's handle has counted one.
+                    message = Inbound::Resume;
+                }
                 let ends = matches!(message, Inbound::Stop { .. } | Inbound::Retire(_));
                 if let Some(replica) = self.queues.get_mut(&group) {
                     let mutation = self.mutation.filter(|_| matches!(message, Inbound::DeadLetterEvent(..)));
@@ -631,13 +638,21 @@ impl NodeProcess {
         Ok(())
     }
 
-    /// Ticks the metadata replica; called every 100 ms.
+    /// Ticks the disk's watch and the metadata replica; called every 100 ms.
     pub(crate) fn tick_metadata(&mut self, wall_ms: u64) -> Result<(), Error> {
-        let was_cut_off = self.metadata.is_cut_off();
+        self.inbox.disk_watch.tick(Mutation::spoil_sample(self.mutation, self.disk.take_sample()));
+
+        let was_cut_off = self.metadata.cut_off().is_some();
         self.metadata.tick();
-        if !was_cut_off && self.metadata.is_cut_off() && self.mutation != Some(Mutation::KeepsClients) {
+        let keeps_clients = matches!(self.mutation, Some(Mutation::KeepsClients | Mutation::KeepsStuckClients));
+        if let Some(cause) = self.metadata.cut_off()
+            && !was_cut_off
+            && !keeps_clients
+        {
             for (key, _) in self.sessions.iter().filter(|(_, session)| session.client.is_some()) {
-                self.boxes.slot(Target::Session(*key)).force_send(SessionEvent::Close { reason: NO_MAJORITY.into() });
+                self.boxes
+                    .slot(Target::Session(*key))
+                    .force_send(SessionEvent::Close { reason: cause.reason().into() });
             }
         }
         self.drive(wall_ms)

@@ -7,6 +7,7 @@ use warren_cluster::transport::{
 use warren_cluster::{NodeId, liveness};
 
 use super::mutation::Mutation;
+use super::world::sickness::Ailment;
 use super::world::{BEAT_US, Ended, Event, World};
 
 /// Idle timeout after which either end closes a stream.
@@ -434,7 +435,9 @@ impl World {
         let name = || format!("node-{to}");
         let broken = |text: &str| Err(SnapshotError::Broken(name(), text.into()));
         let blocked = self.links[&(from, to)].blocked || self.links[&(to, from)].blocked;
-        let frozen = self.nodes[&to].frozen_until_us > self.now_us;
+        // The transfer is written in no time, which a hung disk cannot do.
+        let is_hung = self.illness(to).is_some_and(|illness| !matches!(illness.ailment, Ailment::Slow(_)));
+        let frozen = self.nodes[&to].frozen_until_us > self.now_us || is_hung;
         let fault = !self.healed && self.faults.chance(self.options.faults.broken_snapshots);
         let breaks_after = if fault { self.faults.below(3) } else { u64::MAX };
         let mut parts: Vec<_> = chunks.collect();

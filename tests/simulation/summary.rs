@@ -50,6 +50,8 @@ pub(crate) struct Summary {
     pub(crate) lost_entries: u64,
     /// Nodes that returned under load and caught up from the log.
     pub(crate) catch_ups: u64,
+    /// Leaders with a sick disk whose handover and return were measured.
+    pub(crate) sick_leaders: u64,
     /// Times that all nodes started without their votes.
     pub(crate) resumes: u64,
     /// The number of snapshot installs.
@@ -108,6 +110,7 @@ impl Summary {
         self.repairs += other.repairs;
         self.lost_entries += other.lost_entries;
         self.catch_ups += other.catch_ups;
+        self.sick_leaders += other.sick_leaders;
         self.resumes += other.resumes;
         self.snapshots += other.snapshots;
         self.forgotten += other.forgotten;

@@ -15,6 +15,7 @@ use warren_replicas::queue::supervisor::SupervisedReplica;
 
 pub(crate) use self::scenario::Scenario;
 use self::seats::Seat;
+use self::sickness::{Ailment, Illness};
 use super::boxes::{Letter, Target};
 use super::checker::{Checker, Violation};
 use super::client::Purpose;
@@ -41,6 +42,7 @@ mod reads;
 mod redundancy;
 mod scenario;
 mod seats;
+pub(crate) mod sickness;
 pub(crate) mod space;
 
 /// The current simulated time, for the timestamps of log lines in a verbose run.
@@ -96,6 +98,8 @@ pub(crate) enum Event {
     Fault,
     /// A node fails right after it has sent an early delivery.
     Strike(NodeId),
+    /// A node's disk becomes slow, or hangs.
+    Sicken(NodeId, Illness),
     /// A replica panics.
     Panic,
     /// The partition of these peer links heals.
@@ -116,6 +120,18 @@ pub(crate) enum Event {
     Backup,
     /// The faults end.
     Heal,
+}
+
+/// Whether an event of a node has to wait until the ailment of its disk has ended, once a write has begun.
+fn waits_for_disk(event: &Event, ailment: Ailment) -> bool {
+    match event {
+        Event::Written(..) => matches!(ailment, Ailment::Hung | Ailment::Blocked),
+        Event::Read(..)
+        | Event::Ring(..)
+        | Event::Wake(_, _, Target::Queue(_) | Target::Sweep)
+        | Event::Tick(_, _, Target::Queue(_) | Target::Sweep) => ailment == Ailment::Blocked,
+        _ => false,
+    }
 }
 
 /// The event in which one end of a peer link notices that a stream has closed.
@@ -251,7 +267,7 @@ impl World {
                     was_member: false,
                     skipped_entries: Vec::new(),
                     slow_until_us: 0,
-                    sick_us: 0,
+                    illness: None,
                     host_up: true,
                     starting: true,
                     is_late: !founders.contains(id),
@@ -370,6 +386,13 @@ impl World {
             self.at(until_us, event);
             return None;
         }
+        if let Some(illness) = self.illness(node)
+            && place.process.as_ref().is_some_and(|present| present.disk.is_writing())
+            && waits_for_disk(&event, illness.ailment)
+        {
+            self.at(illness.until_us, event);
+            return None;
+        }
         self.summary.trace = (self.summary.trace ^ now_us ^ (node << 56)).wrapping_mul(0x0100_0000_01b3);
         Some(event)
     }
@@ -435,6 +458,7 @@ impl World {
             Event::Act(at) => self.act(at),
             Event::Fault => self.fault(),
             Event::Strike(node) => self.strike(node),
+            Event::Sicken(node, illness) => self.sicken(node, illness),
             Event::Panic => self.panic(),
             Event::Unblock(pairs) => {
                 for pair in pairs {
@@ -775,7 +799,11 @@ impl World {
         if writes {
             let (low, high) = self.options.disk_us;
             let delay = if slow { self.pace.from(20_000, 400_000) } else { self.pace.from(low, high) };
-            self.after(delay + self.nodes[&id].sick_us, Event::Written(id, number));
+            let sick_us = match self.illness(id) {
+                Some(Illness { ailment: Ailment::Slow(sick_us), .. }) => sick_us,
+                _ => 0,
+            };
+            self.after(delay + sick_us, Event::Written(id, number));
         }
     }
 

@@ -9,7 +9,6 @@ use actix::prelude::*;
 use tokio::sync::watch;
 use warren_admin::definitions::DefaultAccount;
 use warren_admin::{Admin, Parts, actions};
-use warren_cluster::NodeId;
 use warren_cluster::group::shell::Io;
 use warren_cluster::group::staging::SnapshotStager;
 use warren_cluster::group::{CachesSize, Event, Options};
@@ -17,6 +16,7 @@ use warren_cluster::inline::{self, Thread};
 use warren_cluster::log::reader::Reader;
 use warren_cluster::log::writer::Writer;
 use warren_cluster::transport::{self, GrpcTransport, Peer, Transport};
+use warren_cluster::{NodeId, disk_health};
 use warren_config::Config;
 use warren_config::listeners::Listener;
 use warren_directory::alarms::{Alarms, Bounds, share_disk};
@@ -29,11 +29,12 @@ use warren_machines::auth::PasswordHash;
 use warren_machines::metadata::{AddUser, Bootstrap, NodeIncarnation, View};
 use warren_model::name::node_id;
 use warren_proto::node::{ClockQuery, node_message::Kind};
+use warren_replicas::disk_watch::DiskWatch;
 use warren_replicas::node::{NodeInbox, Reports, broadcasts};
 use warren_replicas::queue::environment::Dormancy;
 use warren_replicas::queue::transient::Pool;
 use warren_replicas::replicas::actor::{Environment, ReplicasActor};
-use warren_replicas::replicas::metadata::{Announcement, PeerEvent};
+use warren_replicas::replicas::metadata::{Announcement, CutOff, PeerEvent};
 use warren_session::session::counts::ConnectionCounts;
 
 use super::Certificates;
@@ -51,6 +52,8 @@ const MEMBERS_POLL_INTERVAL: Duration = Duration::from_millis(100);
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
 /// How often a node queries the time of the other nodes.
 const CLOCK_QUERY_INTERVAL: Duration = Duration::from_secs(5);
+/// A write that runs for so many milliseconds is logged before it ends, also if no other disk is better.
+const STUCK_WRITE_MS: u64 = 5_000;
 /// Room for the events of 100,000 clients that connect at once.
 const EVENT_BACKLOG_BYTES_MAX: usize = 256 << 20;
 /// Extra delay before a lone node bootstraps a cluster, so that a retrying peer finds it first.
@@ -74,8 +77,8 @@ pub(super) struct Node {
     pub(super) founders: Vec<NodeId>,
     /// Whether an operator has drained the node, so that it must not serve clients.
     pub(super) drains: watch::Receiver<bool>,
-    /// Whether the node must let its clients go, because it has no majority.
-    pub(super) is_cut_off: watch::Receiver<bool>,
+    /// Why the node must let its clients go, if it must.
+    pub(super) cut_off: watch::Receiver<Option<CutOff>>,
 }
 
 /// The peers that this node knows of before it has received the metadata.
@@ -171,7 +174,7 @@ impl Node {
         let events = Arc::new(Reports::new(directory.clone()));
         // Twice the workers, so that the disk has work while half of the threads wait for a processor.
         let reader = Arc::new(Reader::start(data.store.clone(), 2 * workers, events.clone())?);
-        let threads: Vec<Arbiter> = (0..=workers).map(|_| Arbiter::new()).collect();
+        let mut threads: Vec<Arbiter> = (0..=workers).map(|_| Arbiter::new()).collect();
         let mut handles: Vec<ArbiterHandle> = threads.iter().map(Arbiter::handle).collect();
         let sweep_arbiter = handles.remove(workers);
         handles.iter().for_each(|worker| _ = worker.spawn(inline::serve(Thread::Worker)));
@@ -186,7 +189,7 @@ impl Node {
         // The mailbox bound can be ignored: a group is not asked again before it has handled the request.
         let give_way = move |group| groups.deliver_always(group, Inbound::Group(Event::RemoveSpareEntries));
         actix::spawn(share_disk(alarms.clone(), disk_space.clone(), give_way));
-        let (cut_off_tx, is_cut_off) = watch::channel(false);
+        let (cut_off_tx, cut_off) = watch::channel(None);
         let (ready_tx, ready) = watch::channel(false);
         let (drains_tx, drains) = watch::channel(false);
         let (replicas, metadata, sweep) = ReplicasActor::start_here(Environment {
@@ -232,11 +235,15 @@ impl Node {
             kinds: crate::protocols::kinds(),
             ready: ready_tx,
             drains: drains_tx,
-            is_cut_off: cut_off_tx,
+            cut_off: cut_off_tx,
         });
 
         statistics::start_sampling(directory.statistics().clone(), alarms.clone(), view.clone(), SAMPLE_INTERVAL);
         actix::spawn(query_clocks(directory.clone(), transport.clone()));
+        let disk_watch = Arc::new(DiskWatch::new(directory.clone(), view.clone(), writer.clone()));
+        let disk_thread = Arbiter::new();
+        disk_thread.spawn(watch_disk(disk_watch.clone(), writer.clone()));
+        threads.push(disk_thread);
         let counts = Arc::new(ConnectionCounts::default());
         let parts = Parts {
             protocols: crate::protocols::for_admin(),
@@ -267,6 +274,7 @@ impl Node {
             admin: Arc::new(admin.clone()),
             alarms: alarms.clone(),
             stager: SnapshotStager::new(data.store, writer.clone(), disk_space, data.incarnation),
+            disk_watch,
         };
         let peer_links = peer_links.open(Arc::new(inbox), Arc::new(admin.clone()));
         tracing::info!(node = name, incarnation = data.incarnation, cluster = %config.cluster.listen, "waiting to join the cluster");
@@ -284,7 +292,7 @@ impl Node {
             admin,
             founders: others.founders,
             drains,
-            is_cut_off,
+            cut_off,
         })
     }
 
@@ -351,6 +359,22 @@ impl Node {
         })
         .await?;
         Ok(())
+    }
+}
+
+/// Gives the disk's watch its ticks, and warns of a write that does not end. The writer itself could only do so afterwards.
+async fn watch_disk(watch: Arc<DiskWatch>, writer: Arc<Writer>) {
+    let mut was_stuck = false;
+    loop {
+        tokio::time::sleep(Duration::from_millis(disk_health::TICK_MS)).await;
+        let sample = writer.take_sample();
+        watch.tick(sample);
+
+        let is_stuck = sample.running_ms >= Some(STUCK_WRITE_MS);
+        if is_stuck && !was_stuck {
+            tracing::warn!(ms = sample.running_ms, "the disk is slow: a write to the log has not ended");
+        }
+        was_stuck = is_stuck;
     }
 }
 

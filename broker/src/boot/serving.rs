@@ -24,7 +24,7 @@ use warren_net::listener::{InternalSessions, Listener};
 use warren_proto::node;
 use warren_proto::node::node_message::Kind;
 use warren_protocol::Ports;
-use warren_replicas::replicas::metadata::NO_MAJORITY;
+use warren_replicas::replicas::metadata::CutOff;
 use warren_session::session::limits::{BUFFER_BYTES_MAX, unauthenticated_max};
 use warren_session::session::{Limits, Neighbours, Offer, host};
 
@@ -74,7 +74,7 @@ impl Node {
                 startup::complete(config);
             }
             let watch = actix::spawn(report_alarms(alarms.clone(), directory.clone(), service.connections.clone()));
-            let isolation = actix::spawn(follow_isolation(self.is_cut_off.clone(), admin.clone()));
+            let isolation = actix::spawn(follow_isolation(self.cut_off.clone(), admin.clone()));
             stage::settle();
             reset::mark_joined(&config.node.data_dir);
             tracing::info!(node = config.node.name, "ready");
@@ -261,13 +261,13 @@ fn listen_for_clients(certificates: &Certificates, services: &Services, admin: &
 }
 
 /// Closes the ports for clients and their connections whenever the node is cut off, and opens the ports again afterwards.
-async fn follow_isolation(mut is_cut_off: watch::Receiver<bool>, admin: Admin) {
-    is_cut_off.mark_changed();
-    while is_cut_off.changed().await.is_ok() {
-        let is_cut_off = *is_cut_off.borrow_and_update();
-        admin.listeners().suspend(Suspension::CutOff, is_cut_off).await;
-        if is_cut_off {
-            admin.registry().close_each(NO_MAJORITY);
+async fn follow_isolation(mut cut_off: watch::Receiver<Option<CutOff>>, admin: Admin) {
+    cut_off.mark_changed();
+    while cut_off.changed().await.is_ok() {
+        let cause = *cut_off.borrow_and_update();
+        admin.listeners().suspend(Suspension::CutOff, cause.is_some()).await;
+        if let Some(cause) = cause {
+            admin.registry().close_each(cause.reason());
         }
     }
 }

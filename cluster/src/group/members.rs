@@ -150,11 +150,15 @@ impl<M: Machine> GroupCore<M> {
     pub fn has_caught_up(&self, member: NodeId) -> bool {
         let raft = &self.raw.raft;
         let last = raft.raft_log.last_index();
-        let progress = raft.prs().get(member);
+        let has_most = raft.prs().get(member).is_some_and(|progress| progress.matched + LAG_MAX >= last);
+        member == self.node || (has_most && self.has_whole_log(member) && !self.unreachable.contains(&member))
+    }
+
+    /// On a leader: whether the follower on `member` has answered in this term, and is not in the log-loss state.
+    pub(super) fn has_whole_log(&self, member: NodeId) -> bool {
         // A replica in the log-loss state reports a commit index of 0.
         let is_whole = |progress: &Progress| progress.matched > 0 && progress.committed_index > 0;
-        let has_most = progress.is_some_and(|progress| progress.matched + LAG_MAX >= last && is_whole(progress));
-        member == self.node || (has_most && !self.unreachable.contains(&member) && !self.is_readmitting(member))
+        self.raw.raft.prs().get(member).is_some_and(is_whole) && !self.is_readmitting(member)
     }
 
     /// How many of this leader's entries the replica that is furthest behind lacks.
@@ -209,9 +213,9 @@ impl<M: Machine> GroupCore<M> {
             return Step::Done;
         }
         let is_transferee = |node: &&NodeId| **node != self.node && self.has_caught_up(**node);
-        let mut transferees = self.members.iter().filter(is_transferee);
-        let preferred = transferees.clone().find(|transferee| **transferee == leader);
-        preferred.or_else(|| transferees.next()).map_or(Step::Wait, |transferee| Step::TransferLeadership(*transferee))
+        let transferees = self.members.iter().filter(is_transferee);
+        let best = transferees.min_by_key(|transferee| (self.is_sick(**transferee), **transferee != leader));
+        best.map_or(Step::Wait, |transferee| Step::TransferLeadership(*transferee))
     }
 
     /// Whether the voters after this change would have a majority that is reachable and holds the log.
@@ -321,10 +325,10 @@ impl<M: Machine> GroupCore<M> {
         out.push(Effect::Members);
     }
 
-    /// Tells the voters, with a pre-vote request, that this removed leader has stepped down. Idle followers do not
+    /// Tells the voters, with a pre-vote request, that this removed or sick leader has stepped down. Idle followers do not
     /// tick, and would follow it forever. Their answers do not matter.
-    pub(super) fn announce_removal(&mut self, out: &mut Vec<Effect<M::Effect>>) -> Result<(), Error> {
-        if !std::mem::take(&mut self.announces_removal) {
+    pub(super) fn announce_step_down(&mut self, out: &mut Vec<Effect<M::Effect>>) -> Result<(), Error> {
+        if !std::mem::take(&mut self.announces_step_down) {
             return Ok(());
         }
         let log = &self.raw.raft.raft_log;
@@ -337,8 +341,9 @@ impl<M: Machine> GroupCore<M> {
         };
         message.set_msg_type(MessageType::MsgRequestPreVote);
         for voter in self.members.clone() {
-            let message = Message { to: voter, ..message.clone() };
-            self.send(message, out)?;
+            if voter != self.node {
+                self.send(Message { to: voter, ..message.clone() }, out)?;
+            }
         }
         Ok(())
     }

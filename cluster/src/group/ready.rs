@@ -43,7 +43,7 @@ impl<M: Machine> GroupCore<M> {
         }
         self.poll_log_loss(out);
         self.send_after_write(out)?;
-        self.announce_removal(out)?;
+        self.announce_step_down(out)?;
         self.store_commit_without_majority(out);
         self.store_wanted_snapshot(out);
         self.claim_spare_entries();
@@ -120,7 +120,11 @@ impl<M: Machine> GroupCore<M> {
             writes.push(Write::Append { group: self.group, generation, entries, stored_last });
             sync = true;
         }
-        let persisted_messages = ready.take_persisted_messages();
+        let mut persisted_messages = ready.take_persisted_messages();
+        if self.is_sick(self.node) {
+            // The disk may hang for days. One waiting answer to a heartbeat says all that the later ones would.
+            persisted_messages.retain(|message| !self.repeats_waiting_heartbeat_response(message));
+        }
         let committed = ready.take_committed_entries();
         self.raw.advance_append_async(ready);
 
@@ -167,6 +171,12 @@ impl<M: Machine> GroupCore<M> {
             self.raw.mut_store().evict(applied, retention);
         }
         Ok(())
+    }
+
+    fn repeats_waiting_heartbeat_response(&self, message: &Message) -> bool {
+        let mut waiting = self.messages_after_write.iter().flat_map(|(_, messages)| messages);
+        message.get_msg_type() == MessageType::MsgHeartbeatResponse
+            && waiting.any(|other| other.msg_type == message.msg_type && other.term == message.term)
     }
 
     /// Makes the messages that wait for write `number` wait for write `written` instead.

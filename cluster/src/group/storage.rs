@@ -62,6 +62,11 @@ impl CachesSize {
         let bytes = AtomicUsize::new(0);
         Self { bytes, bytes_max }
     }
+
+    /// Whether the caches hold so much that groups keep only the entries that are not persisted or not applied.
+    pub(super) fn is_exhausted(&self) -> bool {
+        self.bytes.load(Ordering::Relaxed) > self.bytes_max.saturating_mul(2)
+    }
 }
 
 impl Default for CachesSize {
@@ -245,6 +250,8 @@ impl LogView {
             self.cache.push_back(entry.clone());
         }
         self.last_index = last.index;
+        // Entries that wait for the disk count too, although they cannot be evicted.
+        self.count_cache();
         stored_last
     }
 
@@ -275,7 +282,7 @@ impl LogView {
     /// Evicts all entries that are persisted and applied if there are so many small caches that they take as much again
     /// as the full ones may.
     pub(super) fn enforce_total(&mut self, applied: u64) {
-        if self.caches_size.bytes.load(Ordering::Relaxed) > self.caches_size.bytes_max.saturating_mul(2) {
+        if self.caches_size.is_exhausted() {
             self.shrink(applied, 0);
         }
     }

@@ -17,6 +17,7 @@ mod forced_recovery;
 mod log_loss;
 mod members;
 mod repair;
+mod sickness;
 mod single;
 mod space;
 mod versions;

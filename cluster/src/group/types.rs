@@ -125,7 +125,9 @@ pub enum Event {
     PeerUp(NodeId),
     /// Messages to and from a peer may have been lost. Says nothing about whether it is reachable.
     PeerLinkReset(NodeId),
-    /// Start an election now. Sent to the preferred leader of a new group.
+    /// These nodes of the cluster have a [sick](crate::disk_health) disk, and no others.
+    SickNodes(Vec<NodeId>),
+    /// Start an election now, unless this node is sick. Sent to the preferred leader of a new group.
     Campaign,
     /// A peer's snapshot is completely staged under `generation`.
     SnapshotStaged {

@@ -13,7 +13,7 @@
 //! A failed write is fatal: the writer reports it once, does not retry, and refuses all further requests.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Condvar, LazyLock, Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
@@ -21,6 +21,7 @@ pub use self::sharing::Backlog;
 use self::sizing::BatchSize;
 use super::{Error, LogStore, Write};
 use crate::GroupId;
+use crate::disk_health::{Sample, WriteTimes};
 use crate::inline::{self, Job, Thread};
 use crate::metrics::METRICS;
 
@@ -126,6 +127,13 @@ impl Writer {
         Ok(())
     }
 
+    /// The times of the writes since the last call, and the age of the running one. Never waits for the disk.
+    pub fn take_sample(&self) -> Sample {
+        let sample = self.shared.times().take_sample(uptime_ms());
+        METRICS.write_age_seconds.set(sample.running_ms.unwrap_or(0) as f64 / 1_000.0);
+        sample
+    }
+
     /// Stops accepting requests, persists and reports the queued ones, and joins the thread. Must not be called from a
     /// [`Persisted`] or from `on_fatal`.
     pub fn stop(&self) {
@@ -156,6 +164,7 @@ impl Drop for Writer {
 struct Shared {
     queue: Mutex<Queue>,
     wake: Condvar,
+    times: Mutex<WriteTimes>,
 }
 
 #[derive(Default)]
@@ -168,6 +177,10 @@ struct Queue {
 impl Shared {
     fn lock(&self) -> MutexGuard<'_, Queue> {
         self.queue.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn times(&self) -> MutexGuard<'_, WriteTimes> {
+        self.times.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Waking the thread costs a system call, so this only does it if the thread is asleep.
@@ -215,8 +228,12 @@ fn write_all(shared: &Shared, store: &dyn LogStore) -> Result<(), Error> {
             sync |= request.sync;
         }
         if sync || !writes.is_empty() {
+            let bytes: usize = writes.iter().map(Write::len).sum();
+            shared.times().begin(bytes, uptime_ms());
             store.write(&writes, sync)?;
-            let (took, bytes) = (started.elapsed(), writes.iter().map(Write::len).sum::<usize>());
+            shared.times().end(sync, uptime_ms());
+
+            let took = started.elapsed();
             if took > SLOW {
                 let ms = took.as_millis() as u64;
                 tracing::warn!(ms, bytes, "the disk is slow: a write to the log took long");
@@ -244,6 +261,12 @@ fn write_all(shared: &Shared, store: &dyn LogStore) -> Result<(), Error> {
         }
     }
     Ok(())
+}
+
+/// The clock of the [`WriteTimes`]: the milliseconds since it was first read.
+fn uptime_ms() -> u64 {
+    static FIRST: LazyLock<Instant> = LazyLock::new(Instant::now);
+    FIRST.elapsed().as_millis() as u64
 }
 
 /// Waits until requests are queued, and returns [`Backlog::may_be_held_back`]. `None` once the writer is stopped and its

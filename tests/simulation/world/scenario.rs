@@ -8,6 +8,7 @@ use warren_machines::metadata::{Change, DeclareQueue, Placement, place_replicas}
 use warren_model::types::Table;
 use warren_proto::record::{BATCH_HEADER_LEN, Stored, publishes};
 
+use super::sickness::{self, Ailment, Illness};
 use super::{Event, Summary, World};
 use crate::checker::{Destroyed, Violation, name};
 use crate::client::Purpose;
@@ -31,6 +32,8 @@ pub(crate) enum Scenario {
     Loss,
     /// A node's writes take seconds. Declarations on other nodes must not wait for it, and its clients must see them.
     SickDisk,
+    /// A disk is slow or hangs. The clients of the other nodes must go on meanwhile.
+    Sickness,
     /// A leader does not learn that it is deposed, and a client still reaches it. It must answer no read.
     DeposedLeader,
     /// The replicas that a forced recovery has abandoned return with a higher term. The survivor must ignore them.
@@ -60,6 +63,7 @@ impl Scenario {
         match (mutation, Random::new(seed, 70).below(odds)) {
             _ if seed >= crate::logins::FIRST_SEED => None,
             _ if super::space::SEEDS.contains(&seed) => Some(Self::Space),
+            _ if sickness::SEEDS.contains(&seed) => Some(Self::Sickness),
             (None, _) if crate::number("SIMULATION_FEATURES").is_some() => Some(Self::Features),
             (None, _) if crate::number("SIMULATION_LEASES").is_some() => Some(Self::MissedBinding),
             (None, drawn) if crate::number("SIMULATION_REDUNDANCY").is_some() => {
@@ -116,6 +120,7 @@ impl Scenario {
             Self::Growth => return super::redundancy::grow(options, seed, mutation, verbose),
             Self::Dormancy => return super::dormancy::run(options, &drawn, seed, mutation, verbose),
             Self::Space => return super::space::run(options, &drawn, seed, mutation, verbose),
+            Self::Sickness => return sickness::run(options, &drawn, seed, mutation, verbose),
             Self::Counts => return super::counts::run(options, &drawn, seed, mutation, verbose),
             Self::Isolation => return super::redundancy::isolate(options, &drawn, seed, mutation, verbose),
             _ => {}
@@ -276,7 +281,7 @@ impl World {
         let healthy = sick % 3 + 1;
         let client = self.nodes[&healthy].process.as_ref().expect("no node has failed").client.clone();
         self.options.messages = self.checker.confirmed;
-        self.nodes.get_mut(&sick).expect("a node").sick_us = SICK_US;
+        self.sicken(sick, Illness { ailment: Ailment::Slow(SICK_US), until_us: u64::MAX });
         let mut declare = DeclareQueue {
             vhost: "/".into(),
             name: "reply".into(),
@@ -306,13 +311,16 @@ impl World {
         let (answered, at) = (applied(self, healthy), self.seats.len());
         self.seat(Purpose::Publish, drawn.amqp10);
         self.seats[at].only_node = Some(sick);
-        self.wait_until("a client of the sick node is served", |world| world.seats[at].client.is_served())?;
+        let is_closed = |world: &Self| world.nodes[&sick].process.as_ref().is_some_and(|it| !it.accepts_clients());
+        self.wait_until("a client of the sick node is served, or turned away", |world| {
+            world.seats[at].client.is_served() || is_closed(world)
+        })?;
         // A node that is too far behind serves with what it has, and confirms no route.
         let has_given_up = self.nodes[&sick].process.as_ref().is_some_and(|it| it.client.view().has_given_up());
-        if applied(self, sick) < answered && !has_given_up {
+        if self.seats[at].client.is_served() && applied(self, sick) < answered && !has_given_up {
             return Err(Violation(format!("node {sick} serves a client without the changes that were answered")));
         }
-        self.nodes.get_mut(&sick).expect("a node").sick_us = 0;
+        self.nodes.get_mut(&sick).expect("a node").illness = None;
         self.options.prefetch = vec![50];
         self.drain(drawn)
     }

@@ -7,8 +7,8 @@
 //! twice. [`replicas`](warren_replicas::replicas) decides which replicas are on this node. Two protocols between nodes build on
 //! it: `directory/session_ends.rs` ends sessions, and `directory/replies.rs` forwards direct replies.
 
-use std::collections::BTreeSet;
 use std::collections::hash_map::Entry;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 
@@ -16,6 +16,7 @@ use actix::prelude::*;
 use bytes::{BufMut, Bytes, BytesMut};
 use prost::Message as _;
 use rustc_hash::{FxHashMap, FxHashSet};
+use warren_cluster::disk_health::Sickness;
 use warren_cluster::liveness::PeerState;
 use warren_cluster::transport::{Envelope, Port, Transport};
 use warren_cluster::{GroupId, NodeId};
@@ -43,6 +44,7 @@ mod replies;
 mod round;
 mod running;
 mod session_ends;
+mod sick_nodes;
 
 use backups::BackupLeases;
 pub use description::{Consumer, Crash, Details, Replica};
@@ -153,6 +155,8 @@ pub struct Directory {
     ended: RwLock<FxHashMap<NodeId, Ended>>,
     /// The nodes whose clocks are far from the majority's.
     skewed: RwLock<BTreeSet<NodeId>>,
+    /// The nodes whose disks hang, or are far slower than the majority's.
+    sick: RwLock<BTreeMap<NodeId, Sickness>>,
     replies: Arc<Registry>,
     statistics: Arc<Statistics>,
     events: events::Events,
@@ -208,6 +212,7 @@ impl Directory {
             pending_ends: PendingEnds::default(),
             ended: RwLock::default(),
             skewed: RwLock::default(),
+            sick: RwLock::default(),
             replies: Arc::default(),
             statistics: Arc::default(),
             previews: NodeMemory::new(usize::MAX),
@@ -599,7 +604,7 @@ impl Directory {
         }
     }
 
-    /// Clears the leader of the groups that an unreachable node led. Their sessions wait for the next leader.
+    /// Clears the leader of the groups that an unreachable or sick node led. Their sessions ask for the next leader.
     fn node_down(&self, node: NodeId) {
         let mut groups = self.groups();
         for (group, entry) in groups.iter_mut() {

@@ -22,6 +22,7 @@ use warren_proto::node::{AdminForward, AdminRows, ClockReading, NoReplica, NodeM
 use warren_proto::record::{Command, SessionId, system};
 use warren_proto::{METADATA_GROUP, queue, record};
 
+use crate::disk_watch::DiskWatch;
 use crate::queue::handle::SweepEvent;
 use crate::replicas::metadata::PeerEvent;
 
@@ -34,6 +35,8 @@ pub struct NodeInbox {
     /// Handles admin requests that other nodes forward, and their replies.
     pub admin: Arc<dyn Forwarded>,
     pub alarms: Arc<Alarms>,
+    /// Receives the peers' reports about their disks.
+    pub disk_watch: Arc<DiskWatch>,
     /// Receives snapshots.
     pub stager: SnapshotStager,
 }
@@ -121,6 +124,7 @@ impl NodeInbox {
                     self.compare_clocks(from, off_ms);
                 }
             }
+            Kind::DiskReport(report) => self.disk_watch.receive(from, report),
             Kind::AdminForward(forward) => {
                 self.admin.asked(from, forward);
             }

@@ -42,6 +42,8 @@ pub struct NodeFacts {
     pub disk_free: u64,
     pub disk_free_min: u64,
     pub disk_alarm: bool,
+    /// What is wrong with the disk, as a sentence, if it hangs or is far slower than those of a majority.
+    pub disk_sickness: Option<String>,
     /// The moving average of the time of a synced write to the log.
     pub sync_us: u64,
     /// The moving average of the time that this node's leaders wait for a majority.
@@ -89,6 +91,7 @@ impl Admin {
             disk_free: usage.disk_free.unwrap_or(0),
             disk_free_min,
             disk_alarm: active.disk,
+            disk_sickness: self.describe_sickness(own),
             sync_us: METRICS.sync.recent().as_micros() as u64,
             commit_us: METRICS.commit.recent().as_micros() as u64,
             // `fd_used` includes the descriptor that lists the others.

@@ -72,6 +72,7 @@ struct Observation {
     draining: BTreeSet<String>,
     memory_alarms: BTreeSet<String>,
     disk_alarms: BTreeSet<String>,
+    sick_disks: BTreeSet<String>,
     /// The format version; 0 if the metadata have none yet.
     version: u16,
 }
@@ -110,6 +111,14 @@ fn differences(before: &Observation, now: &Observation) -> Vec<Happening> {
         [
             ["alarm", "alarm.set", "Alarm: node {} is short of free disk space. Publishers are blocked"],
             ["alarm_end", "alarm.cleared", "Alarm cleared (was: node {} is short of free disk space)"],
+        ],
+    );
+    compare(
+        |seen| &seen.sick_disks,
+        None,
+        [
+            ["sick_disk", "", "The disk of node {} hangs or is far slower than the others. The node gives up leading"],
+            ["sick_disk_end", "", "Node {} no longer reports a sick disk"],
         ],
     );
     compare(
@@ -170,8 +179,11 @@ impl Admin {
     fn observe(&self, catalog: &Catalog) -> Observation {
         let version = if catalog.is_bootstrapped() { catalog.version() } else { 0 };
         let mut seen = Observation { running: self.running().into_iter().collect(), version, ..Default::default() };
-        for (_, node) in catalog.nodes() {
+        for (id, node) in catalog.nodes() {
             seen.members.insert(node.name.clone());
+            if self.directory.is_sick(id) {
+                seen.sick_disks.insert(node.name.clone());
+            }
             seen.draining.extend(node.draining.then(|| node.name.clone()));
         }
         for (node, active) in self.alarms.nodes() {

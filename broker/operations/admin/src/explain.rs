@@ -56,6 +56,10 @@ struct QueueDiagnostics {
     settings: Arguments,
     /// The nodes that are short of memory or disk.
     alarms: Vec<String>,
+    /// What is wrong with the disk of the leader's node, if that is sick.
+    sick_leader: Option<String>,
+    /// What is wrong with each sick disk that has another replica.
+    sick_followers: Vec<String>,
     /// The nodes whose clients the leader cannot serve.
     cut_off: Vec<String>,
     losses: Losses,
@@ -151,6 +155,20 @@ fn findings(diagnostics: &QueueDiagnostics) -> Vec<FindingRow> {
                 "The queue has lost {entries} log {noun}, wholly or in part, of which no replica had an intact copy: {known}"
             ),
             "The leader's log says when. Check the disks, and give the queue more replicas",
+        );
+    }
+    if let Some(sickness) = &diagnostics.sick_leader {
+        add(
+            Severity::Problem,
+            format!("{sickness}. That node leads the queue, so confirms wait for its disk"),
+            "Check that node's volume. The node hands the queue over when it is used, if the other replicas are a majority",
+        );
+    }
+    for sickness in &diagnostics.sick_followers {
+        add(
+            Severity::Warning,
+            format!("{sickness}. Its replica does not lead, and may fall behind"),
+            "Check that node's volume. The queue waits for it only if another replica fails",
         );
     }
     if !diagnostics.cut_off.is_empty() {
@@ -476,6 +494,9 @@ impl Admin {
         };
         let rate = |name| counted.iter().map(|(_, metrics)| metrics.messages.rate(name)).sum::<f64>();
         diagnostics.has_leader = true;
+        diagnostics.sick_leader = self.describe_sickness(leader.node);
+        let followers = nodes.iter().filter(|node| **node != leader.node);
+        diagnostics.sick_followers = followers.filter_map(|node| self.describe_sickness(*node)).collect();
         diagnostics.ready = leader.lengths.messages_ready;
         diagnostics.ready_bytes = leader.gauges.message_bytes_ready;
         diagnostics.unacked = leader.lengths.messages_unacknowledged;

@@ -80,6 +80,7 @@ pub mod sections;
 mod sessions;
 mod settings;
 mod shrink;
+mod sickness;
 mod statistics;
 mod votes;
 

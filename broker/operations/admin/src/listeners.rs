@@ -23,7 +23,7 @@ pub struct Listeners {
 pub enum Suspension {
     /// An operator has asked for it.
     Ordered,
-    /// The node has no majority.
+    /// The node has no majority, or its sick disk cannot follow the metadata.
     CutOff,
 }
 

@@ -32,6 +32,8 @@ pub(super) enum Question {
     },
     /// Announces that `node` is about to leave the cluster. The answer has no rows.
     Leaves { node: u64 },
+    /// Asks whether the node's metadata show `node` in this maintenance state: one row if they do, otherwise none.
+    Drains { node: u64, draining: bool },
     /// Tells the node to restart its crashed replica of `group`. The answer has no rows.
     Resume { group: u64 },
     /// Tells the node to read its whole store, unless it has for this id. One row: null until it is done, then whether it could.
@@ -102,6 +104,10 @@ impl Admin {
             Question::Leaves { node } => {
                 self.note_leaving(*node);
                 Vec::new()
+            }
+            Question::Drains { node, draining } => {
+                let is_shown = self.view.catalog().node(*node).is_some_and(|known| known.draining == *draining);
+                if is_shown { vec![json(draining)] } else { Vec::new() }
             }
             Question::Resume { group } => {
                 // The mailbox bound can be ignored: one message per admin call.

@@ -198,6 +198,9 @@ impl Admin {
             let text = "the node's clock is far from those of the other nodes: set it, and restart the node";
             return Err(Failure::refused(text));
         }
+        if let Some(sickness) = self.describe_sickness(node) {
+            return Err(Failure::refused(format!("{sickness}. It leads nothing until the disk is well")));
+        }
         let (group, stay) = (queue.group, Move::to(&self.view.catalog(), &queue, queue.wanted().to_vec()));
         self.place(&Move { leader: node, ..stay }.pinned(), false).await?;
         let polling = Polling::within(MOVE_TIMEOUT);
@@ -303,7 +306,11 @@ impl Admin {
 
     pub(super) async fn drain(&self, draining: bool) -> Rows {
         let node = self.directory.node();
-        self.submit(Change::DrainNode { node, draining }).await?;
+        if self.directory.is_sick(node) {
+            self.drain_without_disk(draining).await?;
+        } else {
+            self.submit(Change::DrainNode { node, draining }).await?;
+        }
         if !draining {
             return Ok(Vec::new());
         }
@@ -356,7 +363,7 @@ impl Admin {
 
     fn may_lead(&self, node: NodeId) -> bool {
         let is_draining = self.view.catalog().node(node).is_some_and(|known| known.draining);
-        !is_draining && !self.directory.is_skewed(node)
+        !is_draining && !self.directory.is_skewed(node) && !self.directory.is_sick(node)
     }
 
     /// The number of queues led by this node that another node could take over.
@@ -365,7 +372,11 @@ impl Admin {
         let groups = catalog.all_queues().filter(|queue| queue.replicas().contains(&own)).map(|queue| queue.group);
         let here = self.own_replicas(&Vec::from_iter(groups), false).await;
         let may_lead = |node: &NodeId| *node != own && self.may_lead(*node);
-        let goes = |replica: &&Replica| replica.role == "leader" && replica.caught_up_voters.iter().any(may_lead);
+        // A sick node leaves its dormant leaders asleep: each would need a write. They hand over when they wake.
+        let is_left_asleep = |replica: &Replica| replica.is_dormant && self.directory.is_sick(own);
+        let goes = |replica: &&Replica| {
+            replica.role == "leader" && !is_left_asleep(replica) && replica.caught_up_voters.iter().any(may_lead)
+        };
         here.iter().filter(goes).count()
     }
 

@@ -8,10 +8,10 @@ export const pointed = signal(null);
 /** The cluster events to mark on all charts: `{ at, kind, text }`, with `at` in milliseconds. */
 export const events = signal([]);
 /** The kinds of events that are marked on charts. */
-const MARKED = new Set(["node_down", "node_up", "alarm", "alarm_end", "leader", "drain", "revive", "policy", "consumers_lost"]);
+const MARKED = new Set(["node_down", "node_up", "alarm", "alarm_end", "sick_disk", "sick_disk_end", "leader", "drain", "revive", "policy", "consumers_lost"]);
 /** Which kinds of events are bad news. */
 export const toneOf = (kind) =>
-  ({ node_down: "bad", alarm: "bad", node_up: "good", alarm_end: "good", revive: "good", drain: "warn", redundancy: "warn", redundancy_end: "good", consumers_lost: "warn" })[kind] ?? "";
+  ({ node_down: "bad", alarm: "bad", sick_disk: "bad", sick_disk_end: "good", node_up: "good", alarm_end: "good", revive: "good", drain: "warn", redundancy: "warn", redundancy_end: "good", consumers_lost: "warn" })[kind] ?? "";
 
 const dark = matchMedia("(prefers-color-scheme: dark)");
 export const theme = signal(localStorage.getItem("warren.theme") ?? "");

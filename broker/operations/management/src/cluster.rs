@@ -173,6 +173,7 @@ fn node_row((name, known): &Node) -> Value {
         "mem_calculation_strategy": "rss",
         "disk_free_limit": facts.disk_free_min,
         "disk_free_alarm": facts.disk_alarm,
+        "disk_sickness": facts.disk_sickness,
         "log_sync_ms": facts.sync_us as f64 / 1_000.0,
         "commit_ms": facts.commit_us as f64 / 1_000.0,
         "fd_total": facts.descriptors_max,

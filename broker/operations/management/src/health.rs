@@ -89,6 +89,10 @@ pub(super) async fn is_ready(api: Rc<Api>, call: Call) -> Handled {
     if api.admin.listeners().for_clients().is_empty() {
         return failed("The node does not listen for clients", json!({}));
     }
+    // The node may still serve its clients, but new ones are better off elsewhere.
+    if let Some(sickness) = api.admin.own_facts().disk_sickness {
+        return failed(sickness, json!({}));
+    }
     is_in_service(api.clone(), call.clone()).await?;
     has_room(api, call).await
 }

@@ -30,7 +30,7 @@ const SUBMITTED_MAX: usize = 256;
 pub struct Facts<'a> {
     pub now_ms: u64,
     pub catalog: Arc<Catalog>,
-    /// Includes this node.
+    /// Includes this node. A node with a sick disk counts as unreachable, because it might never release a lease.
     pub reachable: Vec<NodeId>,
     pub leads: &'a dyn Fn(GroupId) -> bool,
     /// The node is shutting down, or has no majority.

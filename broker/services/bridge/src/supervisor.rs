@@ -95,7 +95,7 @@ impl Bridges {
             let is_retiring = self.board().is_stopping || metadata.is_stalled(now_ms);
             let leads = &|group| directory.leads(group);
             let facts =
-                Facts { now_ms, catalog: context.catalog(), reachable: directory.reachable(), leads, is_retiring };
+                Facts { now_ms, catalog: context.catalog(), reachable: directory.healthy(), leads, is_retiring };
             for effect in leases.decide(&facts) {
                 match effect {
                     Effect::Submit(change) => context.spawn(metadata.ask(*change), || {}),

@@ -66,7 +66,7 @@ pub enum Inbound {
     Configured(Arc<Queue>),
     /// The queue's target replicas and preferred leader.
     Placed(Arc<Queue>),
-    /// A node started or stopped handing its queues over, because of maintenance or clock skew.
+    /// A node started or stopped handing its queues over, because of maintenance, clock skew or a sick disk.
     DrainChanged(NodeId),
     /// A node is about to leave the cluster, so the metadata group's leader removes that node from the group. This
     /// notice expires unless it is repeated.

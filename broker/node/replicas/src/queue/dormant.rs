@@ -47,7 +47,7 @@ impl<'a> Facts<'a> {
     }
 
     fn drains(&self, node: NodeId) -> bool {
-        self.in_maintenance.contains(&node) || self.directory.is_skewed(node)
+        self.in_maintenance.contains(&node) || self.directory.is_skewed(node) || self.directory.is_sick(node)
     }
 
     /// Whether the session has ended with a process of its node.

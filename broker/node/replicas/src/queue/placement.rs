@@ -35,7 +35,7 @@ pub(super) struct Voter {
     pub(super) is_up: bool,
     /// Whether the replica has caught up, so that it could lead at once.
     pub(super) has_caught_up: bool,
-    /// Whether the node hands its queues over: it is in maintenance mode, or its clock is far off.
+    /// Whether the node hands its queues over: it is in maintenance mode, its clock is far off, or its disk is sick.
     pub(super) drains: bool,
 }
 

@@ -166,7 +166,10 @@ impl QueueReplica {
                 }
             }
             Inbound::ReplicaStatus { node, placement_epoch } => self.placement.replica_created(node, placement_epoch),
-            Inbound::DrainChanged(_) => self.check_placement(TransferReason::Requested, now_ms),
+            Inbound::DrainChanged(_) => {
+                self.shell.handle(self.directory.sick_nodes_event());
+                self.check_placement(TransferReason::Requested, now_ms);
+            }
             // `NodeLeaving` is only for the metadata group, `Restart` and `Resume` only for crashed replicas.
             Inbound::NodeLeaving(_) | Inbound::Restart(_) | Inbound::Resume => return Ok(()),
             Inbound::Retire(listener) => {

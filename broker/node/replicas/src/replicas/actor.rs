@@ -26,7 +26,7 @@ use warren_machines::metadata::{Bootstrap, Catalog, Change, Exchange, GROUP, Que
 
 use super::exchange::ExchangeActor;
 use super::metadata::{
-    Announcement, ExchangeStep, MetadataReplica, PeerEvent, Recovery, Rollout, Setup, TICK_MS, Updates,
+    Announcement, CutOff, ExchangeStep, MetadataReplica, PeerEvent, Recovery, Rollout, Setup, TICK_MS, Updates,
 };
 use super::owner::{Owner, OwnerEvent};
 use super::sweep::actor::{self as sweep_actor, SweepActor};
@@ -97,8 +97,8 @@ pub struct Environment {
     pub ready: watch::Sender<bool>,
     /// Whether this node is draining.
     pub drains: watch::Sender<bool>,
-    /// See [`MetadataReplica::is_cut_off`].
-    pub is_cut_off: watch::Sender<bool>,
+    /// See [`MetadataReplica::cut_off`].
+    pub cut_off: watch::Sender<Option<CutOff>>,
 }
 
 /// Assigns actors to this node's threads, round-robin.
@@ -152,7 +152,7 @@ pub struct ReplicasActor {
     directory: Arc<Directory>,
     ready: watch::Sender<bool>,
     drains: watch::Sender<bool>,
-    is_cut_off: watch::Sender<bool>,
+    cut_off: watch::Sender<Option<CutOff>>,
 }
 
 impl ReplicasActor {
@@ -230,7 +230,7 @@ impl ReplicasActor {
                 directory: env.directory,
                 ready: env.ready,
                 drains: env.drains,
-                is_cut_off: env.is_cut_off,
+                cut_off: env.cut_off,
             }
         });
         let client = client.expect("the actor's constructor has run");
@@ -308,8 +308,8 @@ impl Actor for ReplicasActor {
         self.directory.register(GROUP, Arc::new(ctx.address().recipient()));
         ctx.run_interval(TICK, |actor, ctx| {
             actor.metadata.tick();
-            let is_cut_off = actor.metadata.is_cut_off();
-            actor.is_cut_off.send_if_modified(|known| std::mem::replace(known, is_cut_off) != is_cut_off);
+            let cut_off = actor.metadata.cut_off();
+            actor.cut_off.send_if_modified(|known| std::mem::replace(known, cut_off) != cut_off);
             actor.client.set_leads(actor.metadata.core().leader() == Some(actor.directory.node()));
             if actor.metadata.advances() {
                 actor.client.note_advance(now_ms());

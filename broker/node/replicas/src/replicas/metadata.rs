@@ -41,7 +41,7 @@ mod membership;
 mod nodes;
 mod suspects;
 
-pub use isolation::NO_MAJORITY;
+pub use isolation::CutOff;
 pub use membership::Conflict;
 
 /// The interval at which the shell calls [`MetadataReplica::tick`].
@@ -350,6 +350,7 @@ impl MetadataReplica {
     /// as starting the exchanges' actors.
     pub fn begin(&mut self) -> Rollout {
         self.shell.detect_unreachable_members();
+        self.shell.handle(self.setup.directory.sick_nodes_event());
         if self.shell.core().members() == [self.setup.directory.node()] {
             self.shell.handle(Event::Campaign);
         }
@@ -779,6 +780,13 @@ impl MetadataReplica {
             Inbound::Group(event) => self.shell.handle(event),
             Inbound::Raft { bytes, .. } => self.shell.handle(Event::Message(bytes)),
             Inbound::PeerLinkReset(node) => self.shell.handle(Event::PeerLinkReset(node)),
+            Inbound::DrainChanged(_) => {
+                self.shell.handle(self.setup.directory.sick_nodes_event());
+                if self.shell.core().must_give_way() {
+                    self.transfer_leadership();
+                }
+                self.answer_barriers();
+            }
             Inbound::NodeLeaving(node) => drop(self.leaving.insert(node, 0)),
             Inbound::Batch { bytes, .. } => {
                 if self.role == Role::Leader {
@@ -811,7 +819,6 @@ impl MetadataReplica {
             | Inbound::Placed(_)
             | Inbound::ReplicaQuery(_)
             | Inbound::ReplicaStatus { .. }
-            | Inbound::DrainChanged(_)
             | Inbound::Restart(_)
             | Inbound::Resume
             | Inbound::Retire(_) => {}

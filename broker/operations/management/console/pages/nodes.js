@@ -116,6 +116,7 @@ function Node({ node, placed, zone, warnings }) {
   const logged = isAdministrator.value && html`<${Warnings} name=${node.name} state=${warnings} />`;
   const title = html`${node.name} ${
     !node.running ? html`<${Badge} tone="bad">down<//>`
+    : node.disk_sickness ? html`<${Badge} tone="bad">sick disk<//>`
     : node.being_drained ? html`<${Badge} tone="warn">drained<//>`
     : node.mem_alarm || node.disk_free_alarm ? html`<${Badge} tone="bad">${node.mem_alarm ? "memory" : "disk"} alarm<//>`
     : html`<${Badge} tone="good">running<//>`}`;

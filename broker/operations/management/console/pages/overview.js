@@ -48,6 +48,7 @@ function alarms(nodes) {
     if (!node.running) found.push(["bad", html`<a href=${to(["nodes"])}>Node ${node.name} is down</a>`]);
     if (node.mem_alarm) add("memory");
     if (node.disk_free_alarm) add("disk space");
+    if (node.disk_sickness) found.push(["bad", html`<a href=${to(["nodes"])}>${node.disk_sickness}</a>`]);
   }
   return found;
 }
@@ -73,7 +74,7 @@ export const Problems = ({ of }) => of.length > 0 && html`<ul class="health">${o
  * page can show it at once.
  */
 export function Alarms({ isShown }) {
-  const found = alarms(usePoll(path(["nodes"], { columns: "name,running,mem_alarm,disk_free_alarm" })).value.data);
+  const found = alarms(usePoll(path(["nodes"], { columns: "name,running,mem_alarm,disk_free_alarm,disk_sickness" })).value.data);
   return isShown && found.length > 0 && html`<div role="status"><ul class="health">${found.map(problem)}</ul></div>`;
 }
 
@@ -115,6 +116,7 @@ const NodeCard = ({ node }) =>
   html`<li class="node">
     <h3><${Link} at=${["nodes"]}>${node.name}<//> ${
       !node.running ? html`<${Badge} tone="bad">down<//>`
+      : node.disk_sickness ? html`<${Badge} tone="bad">sick disk<//>`
       : node.being_drained ? html`<${Badge} tone="warn">drained<//>`
       : node.mem_alarm || node.disk_free_alarm ? html`<${Badge} tone="bad">alarm<//>`
       : html`<${Badge} tone="good">up ${duration(node.uptime)}<//>`}</h3>

@@ -75,6 +75,8 @@ pub(super) const NODE: Table<Node> = table!(|of| {
             = of.admin.unreachable_queues() as u64;
         warren_ended_queues "Deleted queues of the cluster that still hand on dead letters"
             = of.admin.ended_queues().len() as u64;
+        warren_disk_sick "Whether this node's disk hangs or is far slower than those of a majority"
+            = u64::from(of.admin.is_disk_sick());
         warren_clock_skewed "Whether this node's clock is 10 s or more off from most others"
             = u64::from(of.admin.is_clock_skewed());
     [connection_churn_metrics]

@@ -176,6 +176,7 @@ impl QueueReplica {
     /// Catches up with what has happened without this replica, and starts an election if it is its turn.
     pub(in crate::queue) fn begin(&mut self, beginning: Beginning, now_ms: u64) -> Result<(), Error> {
         self.shell.core_mut().force_recovery(self.queue.founders(), self.queue.recovery_epoch());
+        self.shell.handle(self.directory.sick_nodes_event());
         match beginning {
             Beginning::Opened { first_leader } => {
                 self.dead_letters.warn_if_at_most_once();

@@ -44,9 +44,10 @@ impl QueueReplica {
         }
     }
 
-    /// Whether the node should lead only if no other can: it is in maintenance mode, or its clock is far off.
+    /// Whether the node should lead only if no other can: it is in maintenance mode, its clock is far off, or its
+    /// disk is sick.
     fn drains(&self, node: NodeId) -> bool {
-        self.is_in_maintenance(node) || self.directory.is_skewed(node)
+        self.is_in_maintenance(node) || self.directory.is_skewed(node) || self.directory.is_sick(node)
     }
 
     fn is_in_maintenance(&self, node: NodeId) -> bool {
@@ -145,7 +146,7 @@ impl QueueReplica {
         };
         let voters: Vec<Voter> = core.members().iter().map(voter).collect();
         let is_for_skew = self.directory.is_skewed(self.io.node) && !self.placement.was_handed_back(self.term, now_ms);
-        let is_draining = is_for_skew || self.is_in_maintenance(self.io.node);
+        let is_draining = is_for_skew || self.is_in_maintenance(self.io.node) || core.must_give_way();
         let target = self.placement.transfer_target(&self.queue, self.io.node, is_draining, &voters, now_ms);
         if let Some(target) = target {
             if is_for_skew {

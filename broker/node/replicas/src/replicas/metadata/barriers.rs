@@ -5,8 +5,10 @@
 //! barrier *lags* until it has caught up. It *defers* barriers: it passes them at once, and makes its own clients' next
 //! requests wait for the change instead. So the promise holds, and a sick disk delays only the clients of its node.
 //!
+//! A node that knows that its disk is sick lags from the start.
+//!
 //! Only changes of the topology are deferred. The others, such as a revoked permission, also concern what no request
-//! starts: logins, running consumers, bridges and replicas.
+//! starts: logins, running consumers, bridges and replicas. A sick node defers those too once it has let its clients go.
 //!
 //! A barrier also needs a majority of the voters, and waits until the leases that they have granted to the nodes which
 //! have not passed it have ended: see `lease.rs`. A node that only some others reach goes on renewing its lease. So that
@@ -189,8 +191,10 @@ impl MetadataReplica {
 
     /// Passes the foreign barriers that this node has reached or defers. Its clients are held back first.
     pub(super) fn answer_barriers(&mut self) {
+        let is_sick = self.shell.core().is_sick(self.setup.io.node);
+        let defers_all = is_sick && self.cut_off().is_some();
         let (barriers, published) = (&mut self.barriers, self.published);
-        let lags = barriers.unpublished.len() >= MISSED_TICKS || barriers.required > published;
+        let lags = is_sick || barriers.unpublished.len() >= MISSED_TICKS || barriers.required > published;
         if lags {
             barriers.required = barriers.asked;
         }
@@ -202,7 +206,8 @@ impl MetadataReplica {
         }
         barriers.foreign.retain(|(node, barrier)| {
             let hears_suspect = self.peers.get(&barrier.suspect).is_some_and(|state| state.is_up());
-            let passes = (barrier.index <= published || (lags && barrier.may_defer)) && !hears_suspect;
+            let defers = defers_all || (lags && barrier.may_defer);
+            let passes = (barrier.index <= published || defers) && !hears_suspect;
             if passes {
                 let Barrier { request, index, detour, .. } = *barrier;
                 let grants = self.leases.open_grants(view.lease().now_ms());

@@ -1,6 +1,9 @@
-//! Decides when a node without a majority lets its clients go, so that they connect to other nodes.
+//! Decides when a node lets its clients go, so that they connect to other nodes.
 //!
-//! The node cannot learn that the others have given its clients up. So it follows their rules, which are in `suspects.rs`,
+//! A node with a sick disk serves its clients through the leaders on other nodes, for as long as it can follow the
+//! metadata. When it cannot, they would wait without end, so it lets them go until its disk is well.
+//!
+//! A node without a majority cannot learn that the others have given its clients up. So it follows their rules, which are in `suspects.rs`,
 //! from its own side, and acts a little earlier. It does not act much earlier, because clients survive a shorter fault.
 
 use warren_cluster::NodeId;
@@ -10,8 +13,24 @@ use warren_machines::metadata::Lease;
 use super::suspects::INBOX_TICKS;
 use super::{MetadataReplica, TICK_MS};
 
-/// What the clients are told.
-pub const NO_MAJORITY: &str = "the node is cut off from the majority of its cluster: connect to another node";
+/// Why a node serves no clients.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum CutOff {
+    /// The node does not reach a majority of its cluster.
+    NoMajority,
+    /// The node's disk is sick, and too slow for the changes of the metadata.
+    SickDisk,
+}
+
+impl CutOff {
+    /// What the clients are told.
+    pub fn reason(self) -> &'static str {
+        match self {
+            Self::NoMajority => "the node is cut off from the majority of its cluster: connect to another node",
+            Self::SickDisk => "the node's disk hangs or is too slow: connect to another node",
+        }
+    }
+}
 
 /// By so many ticks this node's timers are shorter than those of the others, whose failure detectors may be quicker.
 const HEAD_START_TICKS: u32 = 10;
@@ -20,13 +39,13 @@ const HEAD_START_TICKS: u32 = 10;
 pub(super) struct Isolation {
     /// For how many ticks this node has heard no majority.
     unheard_ticks: u32,
-    is_cut_off: bool,
+    cut_off: Option<CutOff>,
 }
 
 impl MetadataReplica {
-    /// Whether the node must close its clients' connections, and accept no new ones.
-    pub fn is_cut_off(&self) -> bool {
-        self.isolation.is_cut_off
+    /// Why the node must close its clients' connections and accept no new ones, if it must.
+    pub fn cut_off(&self) -> Option<CutOff> {
+        self.isolation.cut_off
     }
 
     /// Called at each tick.
@@ -45,20 +64,39 @@ impl MetadataReplica {
         let down_after_ms = u64::from(self.setup.down_after_ticks.saturating_sub(HEAD_START_TICKS)) * TICK_MS;
         let is_late =
             view.lease().lost_for_ms() > down_after_ms.saturating_sub(Lease::LENGTH_MS_MAX).max(down_after_ms / 2);
-        let is_cut_off = is_refused || is_late || (self.isolation.is_cut_off && !view.lease().is_held());
+        let before = self.isolation.cut_off;
+        let is_sick = self.shell.core().is_sick(own);
+        let is_too_slow = before == Some(CutOff::SickDisk) || view.lease().lost_for_ms() > Lease::LENGTH_MS_MAX;
+        let cut_off = if is_sick && is_too_slow {
+            Some(CutOff::SickDisk)
+        } else if is_refused || is_late {
+            Some(CutOff::NoMajority)
+        } else if view.lease().is_held() {
+            None
+        } else {
+            before
+        };
+
         if unheard_ticks == INBOX_TICKS - HEAD_START_TICKS && 2 * unheard().count() > voters.len() {
             for inbox in view.catalog().exclusive_queues(self.setup.announce.process.inbox_owner()) {
-                self.setup.directory.close_sessions_of_queue(inbox.group, NO_MAJORITY);
+                self.setup.directory.close_sessions_of_queue(inbox.group, CutOff::NoMajority.reason());
             }
         }
-        match (self.isolation.is_cut_off, is_cut_off) {
-            (false, true) => {
+
+        match (before, cut_off) {
+            (None, Some(CutOff::NoMajority)) => {
                 let unreachable = Vec::from_iter(unheard().map(|voter| self.name_of(voter))).join(", ");
                 tracing::warn!(unreachable, "this node has no majority, and closes its clients' connections");
             }
-            (true, false) => tracing::warn!("this node has a majority again, and accepts clients"),
-            _ => {}
+            (None, Some(CutOff::SickDisk)) => {
+                tracing::warn!(
+                    "this node's sick disk cannot follow the metadata, so it closes its clients' connections"
+                );
+            }
+            (Some(CutOff::NoMajority), None) => tracing::warn!("this node has a majority again, and accepts clients"),
+            (Some(CutOff::SickDisk), None) => tracing::warn!("this node's disk is well again, and it accepts clients"),
+            (None, None) | (Some(_), Some(_)) => {}
         }
-        self.isolation = Isolation { unheard_ticks, is_cut_off };
+        self.isolation = Isolation { unheard_ticks, cut_off };
     }
 }

@@ -106,11 +106,13 @@ impl MetadataReplica {
     /// Runs the reconciler, and submits its changes.
     pub(super) fn reconcile(&mut self) {
         let (peers, alarms, own) = (&self.peers, &self.setup.alarms, self.setup.io.node);
+        let is_short_of_disk = |node| alarms.nodes().iter().any(|(of, active)| *of == node && active.disk);
         let facts = Facts {
             now_ms: self.ticks * TICK_MS,
             leads: self.role == Role::Leader && self.joined,
             hears: &|node| node == own || peers.get(&node).is_some_and(|state| state.is_up()),
-            has_disk_alarm: &|node| alarms.nodes().iter().any(|(of, active)| *of == node && active.disk),
+            // A new replica would not catch up on a sick disk either.
+            has_disk_alarm: &|node| is_short_of_disk(node) || self.setup.directory.is_sick(node),
         };
         let catalog = self.shell.core().machine().catalog();
         for (change, reason) in self.reconciler.tick(catalog, &facts) {
@@ -138,16 +140,18 @@ impl MetadataReplica {
         catalog.nodes().any(|(node, known)| node == own && known.draining)
     }
 
-    /// Transfers the leadership of the metadata's group away from a node in maintenance mode, if another node can lead.
+    /// Transfers the leadership of the metadata's group away from a node that is sick or in maintenance mode, if another
+    /// node can lead.
     pub(super) fn transfer_leadership(&mut self) {
-        if self.role != Role::Leader || !self.drains() {
+        if self.role != Role::Leader || !(self.drains() || self.shell.core().must_give_way()) {
             return;
         }
         let catalog = self.setup.client.view().catalog();
         let own = self.setup.directory.node();
         let core = self.shell.core();
         let drains = |node: NodeId| catalog.nodes().any(|(id, known)| id == node && known.draining);
-        let can_lead = |node: &NodeId| *node != own && !drains(*node) && core.has_caught_up(*node);
+        let can_lead =
+            |node: &NodeId| *node != own && !drains(*node) && !core.is_sick(*node) && core.has_caught_up(*node);
         if let Some(successor) = core.members().iter().copied().find(can_lead) {
             self.shell.handle(Event::TransferLeader(successor));
         }

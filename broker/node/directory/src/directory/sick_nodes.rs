@@ -1,0 +1,56 @@
+//! The nodes whose disks are [sick](warren_cluster::disk_health), as they have said themselves.
+
+use std::collections::BTreeMap;
+use std::sync::PoisonError;
+
+use warren_cluster::NodeId;
+use warren_cluster::disk_health::Sickness;
+use warren_cluster::group::Event;
+
+use super::{Directory, Inbound};
+
+impl Directory {
+    /// The evidence against the node's disk. `None` if the disk is well, or the node cannot be reached.
+    pub fn sickness(&self, node: NodeId) -> Option<Sickness> {
+        self.sick.read().unwrap_or_else(PoisonError::into_inner).get(&node).copied()
+    }
+
+    /// Whether the node's disk hangs or is far slower than the majority's, so that the node should lead nothing.
+    pub fn is_sick(&self, node: NodeId) -> bool {
+        self.sickness(node).is_some()
+    }
+
+    /// The event that tells a group which nodes are sick now.
+    pub fn sick_nodes_event(&self) -> Event {
+        let sick = self.sick.read().unwrap_or_else(PoisonError::into_inner);
+        Event::SickNodes(sick.keys().copied().collect())
+    }
+
+    /// The reachable nodes whose disks are well. This node is among them, unless it is sick.
+    pub fn healthy(&self) -> Vec<NodeId> {
+        let mut nodes = self.reachable();
+        nodes.retain(|node| !self.is_sick(*node));
+        nodes
+    }
+
+    /// Replaces the sick nodes, and tells the running replicas of each change. Returns the nodes that were sick before.
+    pub fn set_sick_nodes(&self, nodes: BTreeMap<NodeId, Sickness>) -> BTreeMap<NodeId, Sickness> {
+        let mut sick = self.sick.write().unwrap_or_else(PoisonError::into_inner);
+        let before = std::mem::replace(&mut *sick, nodes.clone());
+        drop(sick);
+
+        for node in nodes.keys() {
+            if !before.contains_key(node) {
+                self.running.tell(|| Inbound::DrainChanged(*node));
+                // The sick node's threads may be blocked. The sessions then have to wake its dormant followers.
+                self.node_down(*node);
+            }
+        }
+        for node in before.keys() {
+            if !nodes.contains_key(node) {
+                self.running.tell(|| Inbound::DrainChanged(*node));
+            }
+        }
+        before
+    }
+}

@@ -1,0 +1,83 @@
+//! The shell of this node's [`DiskHealth`]: it exchanges the reports with the peers, submits the probes, and publishes
+//! the sick nodes in the directory.
+//!
+//! Nothing here waits for the disk or for an actor. It needs a thread of its own, because a hung disk can block others.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use warren_cluster::NodeId;
+use warren_cluster::disk_health::{Cluster, DiskHealth, Sample, Sickness};
+use warren_cluster::log::writer::{Request, Submit};
+use warren_directory::directory::Directory;
+use warren_machines::metadata::View;
+use warren_proto::node::{DiskReport, node_message::Kind};
+
+/// Watches this node's disk, and follows what the other nodes say about theirs.
+pub struct DiskWatch {
+    health: Mutex<DiskHealth>,
+    directory: Arc<Directory>,
+    view: View,
+    writer: Arc<dyn Submit>,
+}
+
+impl DiskWatch {
+    /// Begins with no sick node. The probes go to `writer`.
+    pub fn new(directory: Arc<Directory>, view: View, writer: Arc<dyn Submit>) -> Self {
+        Self { health: Mutex::new(DiskHealth::new(directory.node())), directory, view, writer }
+    }
+
+    /// Records a peer's report. The next tick publishes its verdict.
+    pub fn receive(&self, from: NodeId, report: DiskReport) {
+        self.health().receive(from, report);
+    }
+
+    /// Must be called every [`TICK_MS`](warren_cluster::disk_health::TICK_MS), with the writes since the last call.
+    pub fn tick(&self, sample: Sample) {
+        let mut reachable = self.directory.reachable();
+        reachable.retain(|node| *node != self.directory.node());
+        // The catalog of a node that is still joining may not list all nodes.
+        let size = self.view.catalog().nodes().count().max(reachable.len() + 1);
+
+        let mut health = self.health();
+        let actions = health.tick(sample, Cluster { size, reachable: &reachable });
+        let sick = health.sick_nodes();
+        drop(health);
+
+        if actions.probe {
+            // Fails only if the writer has stopped. It has then reported why, and the node is shutting down.
+            let _ = self.writer.submit(Request { writes: Vec::new(), sync: true, done: None });
+        }
+        if let Some(report) = actions.report {
+            for peer in reachable {
+                self.directory.tell(peer, Kind::DiskReport(report));
+            }
+        }
+
+        // Logging comes last, because the log may be a file on the hung disk.
+        let before = self.directory.set_sick_nodes(sick.clone());
+        self.log_changes(&before, &sick);
+    }
+
+    fn health(&self) -> MutexGuard<'_, DiskHealth> {
+        self.health.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn log_changes(&self, before: &BTreeMap<NodeId, Sickness>, now: &BTreeMap<NodeId, Sickness>) {
+        for (node, sickness) in now {
+            if !before.contains_key(node) {
+                tracing::warn!(
+                    node = self.directory.name_of(*node),
+                    write_ms = sickness.write_ms,
+                    majority_ms = sickness.majority_ms,
+                    "a node's disk is sick: it hangs, or is far slower than the others. The node gives up leading"
+                );
+            }
+        }
+        for node in before.keys() {
+            if !now.contains_key(node) && self.directory.reachable().contains(node) {
+                tracing::info!(node = self.directory.name_of(*node), "a node's disk is well again, and it may lead");
+            }
+        }
+    }
+}

@@ -1,0 +1,121 @@
+//! What a group does about members whose disks are [sick](crate::disk_health).
+//!
+//! A leader applies an entry, and so confirms it, only after its own disk has synced it. A follower's disk matters only
+//! if no majority is quicker. So a sick replica gives way, provided that the others can elect a healthy leader without it:
+//!
+//! 1. The replica's owner transfers the leadership, as it does for maintenance. That needs no write of the leader.
+//! 2. If the replica still leads after [`HANDOVER_TICKS`], it steps down, and tells its followers.
+//! 3. If its followers hear nothing of it for as long, they elect without it. A hung disk may have blocked its thread.
+//! 4. It lets the others campaign first.
+//!
+//! All of this only changes when replicas campaign and which messages get lost, and Raft is safe with any choice of both.
+//! No replica is barred from leading: it may be the only one that can.
+
+use raft::StateRole;
+use raft::eraftpb::{Message, MessageType};
+
+use super::{ELECTION_TICKS, GroupCore};
+use crate::NodeId;
+use crate::machine::Machine;
+
+/// How long a sick leader has for handing over: the time after which a leader transfer is given up.
+const HANDOVER_TICKS: u32 = ELECTION_TICKS as u32;
+/// By so many ticks a sick replica campaigns later. The others have had several attempts by then.
+pub(super) const CAMPAIGN_DELAY_TICKS: u64 = 2 * ELECTION_TICKS as u64;
+
+/// What a replica knows about sick disks.
+#[derive(Debug, Default)]
+pub(super) struct Sick {
+    /// The cluster's nodes with a sick disk, whether or not they are members of this group.
+    nodes: Vec<NodeId>,
+    /// For how many ticks this replica has led although it should have given way.
+    overdue_ticks: u32,
+}
+
+impl<M: Machine> GroupCore<M> {
+    /// Whether the disk of `node` is known to be sick.
+    pub fn is_sick(&self, node: NodeId) -> bool {
+        self.sick.nodes.contains(&node)
+    }
+
+    /// Whether this replica leads with a sick disk, and the other voters are able to elect a healthy leader without it.
+    pub fn must_give_way(&self) -> bool {
+        if !self.is_sick(self.node) || self.raw.raft.state != StateRole::Leader {
+            return false;
+        }
+        // A healthy voter that lags would lose the election, and needs this leader to catch up.
+        let is_successor = |voter: &NodeId| !self.is_sick(*voter) && self.has_caught_up(*voter);
+        self.members.iter().any(is_successor) && self.can_elect_without(self.node, |voter| self.has_whole_log(voter))
+    }
+
+    /// Handles [`Event::SickNodes`](super::Event::SickNodes).
+    pub(super) fn set_sick_nodes(&mut self, nodes: Vec<NodeId>) {
+        if nodes == self.sick.nodes {
+            return;
+        }
+        let before = std::mem::replace(&mut self.sick.nodes, nodes);
+
+        // A leader has not waited for a sick follower, which may therefore lack entries or the commit index.
+        for node in &before {
+            if *node != self.node && !self.is_sick(*node) {
+                self.probe_peer(*node);
+            }
+        }
+
+        if before.contains(&self.node) != self.is_sick(self.node) {
+            self.restart_election_timer();
+        }
+        self.watch_sick_leader();
+    }
+
+    /// Whether this replica should leave elections to the other voters.
+    pub(super) fn campaigns_last(&self) -> bool {
+        self.is_sick(self.node) && self.can_elect_without(self.node, |_| true)
+    }
+
+    /// Whether the reachable voters other than `left_out` that pass `can_vote` are a majority, and one of them is healthy.
+    fn can_elect_without(&self, left_out: NodeId, can_vote: impl Fn(NodeId) -> bool) -> bool {
+        let mut voters = self.members.clone();
+        voters.retain(|voter| *voter != left_out && !self.is_down(*voter) && can_vote(*voter));
+        2 * voters.len() > self.members.len() && voters.iter().any(|voter| !self.is_sick(*voter))
+    }
+
+    /// Makes a leader step down that should have given way for [`HANDOVER_TICKS`]. Called at each tick of a leader.
+    pub(super) fn step_down_if_overdue(&mut self) {
+        if !self.must_give_way() {
+            self.sick.overdue_ticks = 0;
+            return;
+        }
+        self.sick.overdue_ticks += 1;
+        if self.sick.overdue_ticks < HANDOVER_TICKS {
+            return;
+        }
+
+        tracing::debug!(group = self.group, "a sick leader steps down without a transfer");
+        self.sick.overdue_ticks = 0;
+        // The term and the vote stay as they are, so there is nothing to write.
+        let term = self.raw.raft.term;
+        self.raw.raft.become_follower(term, raft::INVALID_ID);
+        self.restart_election_timer();
+        self.announces_step_down = true;
+    }
+
+    /// Starts the timeout after which a follower forgets a sick leader that is silent, unless one is running.
+    pub(super) fn watch_sick_leader(&mut self) {
+        let Some(leader) = self.leader() else {
+            return;
+        };
+        if leader != self.node && self.is_sick(leader) && self.can_elect_without(leader, |_| true) {
+            self.leader_expiry_ticks.get_or_insert(HANDOVER_TICKS);
+        }
+    }
+
+    /// Whether this replica drops an append, as a full mailbox would. The entries that wait for a sick disk are in memory,
+    /// and would otherwise raise the memory alarm, which blocks the publishers of the whole cluster.
+    pub(super) fn sheds(&self, message: &Message) -> bool {
+        self.is_sick(self.node)
+            && message.get_msg_type() == MessageType::MsgAppend
+            && !message.entries.is_empty()
+            && self.options.caches_size.is_exhausted()
+    }
+}

@@ -1,8 +1,14 @@
-//! Reads what is left in a store that RocksDB no longer accepts.
+//! Reads what is left in a store that a start refuses, or in which a read has found damage.
+//!
+//! RocksDB gets only the tables, in a [view](super::view). [Recovery](super::recovery) then adds every write that is left
+//! in the write-ahead log or in a journal, also behind a gap. So damage in one kind of file never hides another.
 //!
 //! RocksDB refuses a whole block of a table for one flipped bit. Each record has a checksum of its own, so the block's
 //! other records are read without RocksDB's check. Such a read proves only what it finds, never that a record is absent.
 //! For the same reason, a [scan](super::scan) can supply the records of files that RocksDB cannot open.
+//!
+//! Invariant: unless [`DamagedStore::has_forgotten`], a read returns what was last synced, or fails. A replica may keep
+//! its vote only because of that.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -11,26 +17,43 @@ use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 
 use bytes::Bytes;
-use rocksdb::{ColumnFamily, DB, DBRecoveryMode};
+use rocksdb::{ColumnFamily, DB};
 use warren_cluster::GroupId;
 use warren_cluster::log::bodies::Stripped;
 use warren_cluster::log::remains::Remains;
 use warren_cluster::log::{Error, Identity, LogEntry, LogStore, ReplicaState, Write};
 
+use super::disk::write_error;
 use super::files::{Files, Place};
-use super::journal::Recovery;
+use super::open::{check_identity, damaged, open_error, unusable};
 use super::read::{Mode, join};
+use super::recovery::{Recovery, State, Tables, Unreadable};
 use super::scan::Scan;
-use super::view::{View, accept_records};
-use super::{RocksStore, Sizes, database_options, families, keys, manifest, open_error, unusable};
+use super::view::{Trust, View};
+use super::{RocksStore, Sizes, keys, manifest};
 
 /// A damaged store. Reads from damaged or missing files fail, as do all writes.
 pub struct DamagedStore {
     store: RocksStore,
     has_forgotten: bool,
-    skips_unreadable: bool,
+    unreadable: Unreadable,
     scan: OnceLock<Scan>,
-    _view: Option<View>,
+    /// Where `store` has its database. It is deleted after that is closed.
+    _view: View,
+}
+
+/// The tables of a store, open in a view, and the writes that they lack.
+struct Opened {
+    db: DB,
+    recovery: Recovery,
+    view: View,
+}
+
+/// An intact entry or body.
+struct Rescued {
+    /// What RocksDB has, or has had, under its key: the payload itself, or its place.
+    stored: Vec<u8>,
+    payload: Bytes,
 }
 
 impl DamagedStore {
@@ -39,65 +62,23 @@ impl DamagedStore {
     /// # Errors
     /// As for [`RocksStore::open`]. After [`Error::Damaged`], nothing can be read.
     pub fn open(path: &Path, identity: &Identity, skips_unreadable: bool) -> Result<Self, Error> {
-        let files = Files::new(path);
-        let open = |view: Option<View>| {
-            let mut options = database_options(false, view.is_none());
-            if view.is_some() {
-                options.set_wal_recovery_mode(DBRecoveryMode::SkipAnyCorruptedRecord);
-                options.set_paranoid_checks(false);
-            }
-            let directory = view.as_ref().map_or(path, |view| &view.0);
-            let db = DB::open_cf_descriptors_read_only(&options, directory, families(Sizes::MAX), false);
-            let db = db.map_err(|error| open_error(path, &error))?;
-            // A view can be written, so it can take the writes that only the journal has.
-            let recovery = Recovery::of(&db, &files).ok().filter(|recovery| view.is_some() && recovery.has_batches());
-            let replayed = recovery.and_then(|recovery| {
-                let db = DB::open_cf_descriptors(&options, directory, families(Sizes::MAX)).ok()?;
-                recovery.replay(&db).ok().map(|()| db)
-            });
-            Ok((replayed.unwrap_or(db), view))
-        };
-        // What a start would make of a store whose journal has all that its write-ahead log lacks.
-        let replay = |recovery: Recovery| {
-            let view = View::whole(path, |_| {}).ok()?;
-            let db = DB::open_cf_descriptors(&database_options(false, true), &view.0, families(Sizes::MAX)).ok()?;
-            recovery.replay(&db).ok().map(|()| (db, Some(view)))
-        };
-        let open_whole = || {
-            let opened = open(None)?;
-            Ok(match Recovery::of(&opened.0, &files)? {
-                Recovery { damage: Some(_), .. } => None,
-                recovery if recovery.has_batches() => replay(recovery),
-                _ => Some(opened),
-            })
-        };
-        let is_damage = |error: &Error| error.is_damage() || skips_unreadable;
-        let failed = |error: io::Error| match error.downcast::<rocksdb::Error>() {
-            Ok(error) => open_error(path, &error),
-            Err(error) => unusable(path, &error),
-        };
-        let open_with_new_manifest = || open(Some(View::with_new_manifest(path).map_err(failed)?));
-        manifest::restore_current(path);
-        let is_cut = manifest::is_cut(path).or_else(|error| is_damage(&error).then_some(true).ok_or(error))?;
-        let whole =
-            if is_cut { None } else { open_whole().or_else(|error| is_damage(&error).then_some(None).ok_or(error))? };
-        let is_whole = whole.is_some();
-        let (db, view) = match whole {
-            Some(opened) => opened,
-            None if is_cut => open_with_new_manifest()?,
-            None => match open(Some(View::whole(path, accept_records).map_err(failed)?)) {
-                Err(error) if is_damage(&error) => open_with_new_manifest()?,
-                opened => opened?,
-            },
-        };
-        let store = RocksStore::new(path, db, Sizes::MAX);
-        // If neither list of the replicas is intact, some may be missing from both.
-        let list_copies = || store.read_groups(store.entries(), keys::copies(), Mode::Latest, &mut BTreeSet::new());
-        let has_forgotten = !is_whole || (store.groups().is_err() && list_copies().is_err());
-        match store.check_identity(identity) {
-            Err(error @ (Error::WrongIdentity { .. } | Error::Format { .. })) => Err(error),
-            _ => Ok(Self { store, has_forgotten, skips_unreadable, scan: OnceLock::new(), _view: view }),
+        let unreadable = if skips_unreadable { Unreadable::IsDamaged } else { Unreadable::Fails };
+        let opened = Opened::with_most_trust(path, unreadable)?;
+
+        // A damaged identity is no reason to give the rest up.
+        if let Ok(Some(stored)) = &opened.recovery.identity
+            && let Err(error) = check_identity(path, stored, identity)
+            && !error.is_damage()
+        {
+            return Err(error);
         }
+        opened.recovery.salvage_into(&opened.db).map_err(|error| open_error(path, &error))?;
+
+        let Opened { db, recovery, view } = opened;
+        let store = RocksStore::new(path, db, Sizes::MAX);
+        let has_forgotten =
+            view.trust != Trust::Whole || matches!(recovery.state, State::Incomplete(_)) || !can_list_replicas(&store);
+        Ok(Self { store, has_forgotten, unreadable, scan: OnceLock::new(), _view: view })
     }
 
     /// Whether writes that were synced may be missing without a trace, as after damage to the write-ahead log.
@@ -107,74 +88,167 @@ impl DamagedStore {
 
     /// The file and the place of the record with this key, if it is intact and its payload consists of `pieces`.
     pub(super) fn find_record(&self, key: &[u8], pieces: &[&[u8]]) -> Option<(PathBuf, Place)> {
-        let (stored, payload) = self.entry_or_body(key)?;
-        let (place, mut rest) = (Place::decode(&stored)?, &payload[..]);
-        let is_same = pieces.iter().all(|piece| rest.split_off(..piece.len()) == Some(piece)) && rest.is_empty();
-        is_same.then(|| (self.store.disk.files.path(place.file), place))
+        let rescued = self.entry_or_body(key)?;
+        let place = Place::decode(&rescued.stored)?;
+        let mut rest = &rescued.payload[..];
+        for piece in pieces {
+            rest = rest.strip_prefix(*piece)?;
+        }
+        rest.is_empty().then(|| (self.store.disk.files.path(place.file), place))
     }
 
-    /// What RocksDB has, or has had, for an entry or a body, and the intact payload that this leads to.
-    fn entry_or_body(&self, key: &[u8]) -> Option<(Vec<u8>, Bytes)> {
+    /// Looks for an entry or a body under its key, and under that of the second copy of its place.
+    fn entry_or_body(&self, key: &[u8]) -> Option<Rescued> {
         let copies = [(self.store.entries(), key.to_vec()), (self.store.replicas(), keys::place(key))];
-        let follow = |stored: Vec<u8>| self.store.follow(key, &stored, Mode::Latest).ok()?.map(|whole| (stored, whole));
-        let mut unverified = copies.iter().filter_map(|(family, key)| self.unverified(family, key)).peekable();
-        match unverified.peek() {
-            Some(_) => unverified.find_map(follow),
-            None => copies.iter().filter_map(|(family, key)| self.scanned(family, key)).find_map(follow),
+        let mut candidates: Vec<_> = copies.iter().filter_map(|(family, key)| self.unverified(family, key)).collect();
+        if candidates.is_empty() {
+            // A scan also finds replaced values, so it is only asked if RocksDB has none.
+            candidates = copies.iter().filter_map(|(family, key)| self.scanned(family, key)).collect();
+        }
+
+        for stored in candidates {
+            if let Ok(Some(payload)) = self.store.follow(key, &stored, Mode::Latest) {
+                return Some(Rescued { stored, payload });
+            }
+        }
+        None
+    }
+
+    /// The intact payload that RocksDB finds under `key` if it does not check its blocks.
+    fn unverified(&self, family: &ColumnFamily, key: &[u8]) -> Option<Vec<u8>> {
+        let Ok(Some(value)) = self.store.value(family, key, Mode::Unverified) else { return None };
+        let payload = self.store.payload(family, key, &value)?;
+        Some(payload.into_owned())
+    }
+
+    /// The intact payload that a scan of the tables finds under `key`.
+    fn scanned(&self, family: &ColumnFamily, key: &[u8]) -> Option<Vec<u8>> {
+        let scan = self.scan.get_or_init(|| Scan::of(self.store.path()));
+        let value = scan.value(key)?;
+        let payload = self.store.payload(family, key, &value)?;
+        Some(payload.into_owned())
+    }
+
+    /// Reports an error of the device as damage, if an operator has given up what cannot be read.
+    fn judge(&self, error: Error) -> Error {
+        if counts_as_damage(&error, self.unreadable) { damaged(self.store.path(), error) } else { error }
+    }
+
+    /// Returns what `otherwise` finds, if `read` has found damage.
+    fn rescue<T>(&self, read: Result<T, Error>, otherwise: impl FnOnce() -> Option<T>) -> Result<T, Error> {
+        match read {
+            Err(error) if counts_as_damage(&error, self.unreadable) => otherwise().ok_or_else(|| self.judge(error)),
+            read => read,
         }
     }
 
-    fn unverified(&self, family: &ColumnFamily, key: &[u8]) -> Option<Vec<u8>> {
-        Some(self.store.payload(family, key, &self.store.value(family, key, Mode::Unverified).ok()??)?.into_owned())
+    /// The groups that either list of the replicas has before its first unreadable part. `None` if there are none.
+    fn unverified_groups(&self) -> Option<Vec<GroupId>> {
+        let store = &self.store;
+        let mut groups = BTreeSet::new();
+        // The groups before an error count too. The state of a garbled id fails its checksum.
+        let _ = store.read_groups(store.entries(), keys::copies(), Mode::Unverified, &mut groups);
+        let _ = store.read_groups(store.replicas(), keys::states(), Mode::Unverified, &mut groups);
+        if groups.is_empty() { None } else { Some(groups.into_iter().collect()) }
     }
 
-    fn scanned(&self, family: &ColumnFamily, key: &[u8]) -> Option<Vec<u8>> {
-        let value = self.scan.get_or_init(|| Scan::of(self.store.path())).value(key)?;
-        Some(self.store.payload(family, key, &value)?.into_owned())
+    /// A state of the replica from a damaged block. The damage may hide a later one.
+    fn unverified_state(&self, group: GroupId) -> Option<ReplicaState> {
+        if let Ok(Some(state)) = self.store.read_state(group, Mode::Unverified) {
+            return Some(state);
+        }
+        self.store.read_state_copy(group, Mode::Unverified).ok()?
     }
 
-    /// If `read` has found damage, returns what `otherwise` finds.
-    fn rescue<T>(&self, read: Result<T, Error>, otherwise: impl FnOnce(&Error) -> Option<T>) -> Result<T, Error> {
-        read.or_else(|error| match error.is_damage() || self.skips_unreadable {
-            true => otherwise(&error)
-                .ok_or_else(|| Error::Damaged { path: self.store.path().into(), reason: error.to_string() }),
-            false => Err(error),
-        })
+    fn rescued_entry(&self, group: GroupId, generation: u32, index: u64) -> Option<LogEntry> {
+        let Ok(Some(stripped)) = self.stripped_entry(group, generation, index) else { return None };
+        let entry = join(group, stripped, |key| {
+            let body = self.entry_or_body(&keys::body(key));
+            Ok(body.map(|body| body.payload))
+        });
+        entry.ok()
     }
+}
+
+impl Opened {
+    /// Opens the tables of the store in `path` with the first kind of view that RocksDB accepts.
+    fn with_most_trust(path: &Path, unreadable: Unreadable) -> Result<Self, Error> {
+        if let Err(error) = manifest::restore_current(path) {
+            tracing::warn!(%error, "the name of the store's manifest cannot be restored");
+        }
+        if !manifest::is_cut(path, unreadable)? {
+            for trust in [Trust::Whole, Trust::Manifest] {
+                match Self::open(path, trust, unreadable) {
+                    Err(error) if counts_as_damage(&error, unreadable) => {
+                        tracing::info!(%error, ?trust, "the damaged store's tables cannot be opened in this way");
+                    }
+                    Ok(opened) if opened.may_have_old_manifest() => break,
+                    opened => return opened,
+                }
+            }
+        }
+        Self::open(path, Trust::Tables, unreadable)
+    }
+
+    fn open(path: &Path, trust: Trust, unreadable: Unreadable) -> Result<Self, Error> {
+        let view = View::new(path, trust).map_err(|error| view_error(path, error))?;
+        let mut tables = Tables::read(path, view.path(), view.options(), unreadable)?;
+        if trust == Trust::Tables {
+            // The new manifest knows nothing of the store's write-ahead log.
+            tables.first_live_log = 0;
+        }
+        let db = view.open().map_err(|error| open_error(path, &error))?;
+        let recovery = Recovery::of(&Files::new(path), tables, unreadable)?;
+        Ok(Self { db, recovery, view })
+    }
+
+    /// Whether writes are missing that may lie in tables which the manifest does not name. A manifest can lose its last
+    /// records before their length is recorded.
+    fn may_have_old_manifest(&self) -> bool {
+        matches!(self.recovery.state, State::Incomplete(_))
+            && self.db.live_files().is_ok_and(|named| named.len() < self.view.table_count)
+    }
+}
+
+fn counts_as_damage(error: &Error, unreadable: Unreadable) -> bool {
+    error.is_damage() || unreadable == Unreadable::IsDamaged
+}
+
+/// What it means that no view of the store in `path` can be made.
+fn view_error(path: &Path, error: io::Error) -> Error {
+    match error.downcast::<rocksdb::Error>() {
+        Ok(error) => open_error(path, &error),
+        Err(error) if error.kind() == io::ErrorKind::StorageFull => write_error(path, error),
+        Err(error) => unusable(path, &error),
+    }
+}
+
+/// Whether one of the two lists of the replicas is intact. Otherwise a replica may be missing from both.
+fn can_list_replicas(store: &RocksStore) -> bool {
+    store.groups().is_ok()
+        || store.read_groups(store.entries(), keys::copies(), Mode::Latest, &mut BTreeSet::new()).is_ok()
 }
 
 impl LogStore for DamagedStore {
     fn groups(&self) -> Result<Vec<GroupId>, Error> {
-        let store = &self.store;
-        self.rescue(store.groups(), |_| {
-            let mut groups = BTreeSet::new();
-            // The groups before an error count too. The state of a garbled id fails its checksum.
-            let _ = store.read_groups(store.entries(), keys::copies(), Mode::Unverified, &mut groups);
-            let _ = store.read_groups(store.replicas(), keys::states(), Mode::Unverified, &mut groups);
-            (!groups.is_empty()).then(|| groups.into_iter().collect())
-        })
+        self.rescue(self.store.groups(), || self.unverified_groups())
     }
 
     fn state(&self, group: GroupId) -> Result<Option<ReplicaState>, Error> {
-        let read = |is_copy, mode| self.store.read_state(group, is_copy, mode);
-        self.rescue(self.store.state(group), |_| {
-            read(true, Mode::Latest).ok().or_else(|| {
-                // The damage may hide a later state.
-                [false, true]
-                    .into_iter()
-                    .find_map(|is_copy| read(is_copy, Mode::Unverified).ok()?)
-                    .filter(|_| self.has_forgotten)
-                    .map(Some)
-            })
+        self.rescue(self.store.state(group), || match self.store.read_state_copy(group, Mode::Latest) {
+            Ok(copy) => Some(copy),
+            // An old state only does no harm if the replica loses its vote anyway.
+            Err(_) if self.has_forgotten => self.unverified_state(group).map(Some),
+            Err(_) => None,
         })
     }
 
     fn generations(&self, group: GroupId) -> Result<Vec<u32>, Error> {
-        self.rescue(self.store.generations(group), |_| None)
+        self.store.generations(group).map_err(|error| self.judge(error))
     }
 
     fn last_index(&self, group: GroupId, generation: u32) -> Result<Option<u64>, Error> {
-        self.rescue(self.store.last_index(group, generation), |_| None)
+        self.store.last_index(group, generation).map_err(|error| self.judge(error))
     }
 
     fn entries(
@@ -184,19 +258,18 @@ impl LogStore for DamagedStore {
         range: Range<u64>,
         bytes_max: usize,
     ) -> Result<Vec<LogEntry>, Error> {
-        self.rescue(LogStore::entries(&self.store, group, generation, range, bytes_max), |_| None)
+        LogStore::entries(&self.store, group, generation, range, bytes_max).map_err(|error| self.judge(error))
     }
 
     fn entry(&self, group: GroupId, generation: u32, index: u64) -> Result<Option<LogEntry>, Error> {
-        self.rescue(self.store.entry(group, generation, index), |_| {
-            let stripped = self.stripped_entry(group, generation, index).ok()??;
-            join(group, stripped, |key| Ok(self.entry_or_body(&keys::body(key)).map(|found| found.1))).ok().map(Some)
-        })
+        let read = self.store.entry(group, generation, index);
+        self.rescue(read, || self.rescued_entry(group, generation, index).map(Some))
     }
 
     fn stripped_entry(&self, group: GroupId, generation: u32, index: u64) -> Result<Option<Stripped>, Error> {
-        self.rescue(self.store.stripped_entry(group, generation, index), |_| {
-            keys::split_entry(index, &self.entry_or_body(&keys::entry(group, generation, index))?.1).map(Some)
+        self.rescue(self.store.stripped_entry(group, generation, index), || {
+            let rescued = self.entry_or_body(&keys::entry(group, generation, index))?;
+            keys::split_entry(index, &rescued.payload).map(Some)
         })
     }
 
@@ -207,14 +280,13 @@ impl LogStore for DamagedStore {
         range: Range<u64>,
         bytes_max: usize,
     ) -> Result<Vec<Stripped>, Error> {
-        self.rescue(self.store.stripped_entries(group, generation, range, bytes_max), |_| None)
+        self.store.stripped_entries(group, generation, range, bytes_max).map_err(|error| self.judge(error))
     }
 
     fn remains(&self, group: GroupId, generation: u32, index: u64) -> Result<Option<Remains>, Error> {
-        self.rescue(
-            self.store.read_remains(&keys::entry(group, generation, index), index, self.skips_unreadable),
-            |_| None,
-        )
+        let key = keys::entry(group, generation, index);
+        let skips_unreadable = self.unreadable == Unreadable::IsDamaged;
+        self.store.read_remains(&key, index, skips_unreadable).map_err(|error| self.judge(error))
     }
 
     fn snapshot_chunk(
@@ -224,9 +296,11 @@ impl LogStore for DamagedStore {
         snapshot_index: u64,
         number: u32,
     ) -> Result<Option<Bytes>, Error> {
-        self.rescue(self.store.snapshot_chunk(group, generation, snapshot_index, number), |_| {
-            let (family, key) = (self.store.replicas(), keys::chunk(group, generation, snapshot_index, number));
-            self.unverified(family, &key).or_else(|| self.scanned(family, &key)).map(|chunk| Some(chunk.into()))
+        self.rescue(self.store.snapshot_chunk(group, generation, snapshot_index, number), || {
+            let family = self.store.replicas();
+            let key = keys::chunk(group, generation, snapshot_index, number);
+            let chunk = self.unverified(family, &key).or_else(|| self.scanned(family, &key))?;
+            Some(Some(chunk.into()))
         })
     }
 

@@ -10,7 +10,7 @@ use rocksdb::{DB, WriteBatch, WriteOptions};
 use warren_cluster::log::{Error, REMOVED_SINGLY_MAX};
 
 use super::files::{Appender, Files, Place};
-use super::journal::Journal;
+use super::journal::{Journal, Prepared};
 use super::places::{Key, Places};
 use super::{entries, keys, lock, replicas, shows_damage};
 
@@ -63,12 +63,11 @@ impl Disk {
             let mut commit = Commit { batch: WriteBatch::default(), disk: self, journal, records: None };
             fill(&mut commit)?;
             let Commit { mut batch, records, .. } = commit;
-            let sync = sync || records.is_some();
-            let is_durable = journal.prepare(&self.db, &mut batch, records, sync)?;
+            let prepared = journal.prepare(&self.db, &mut batch, records, sync)?;
             let mut options = WriteOptions::default();
-            options.set_sync(sync && !is_durable);
+            options.set_sync(prepared == Prepared::NeedsLogSync);
             self.db.write_opt(batch, &options).map_err(io::Error::other)?;
-            if sync {
+            if prepared != Prepared::Unsynced {
                 journal.synced();
             }
             if journal.position().1 >= self.file_len {

@@ -35,7 +35,7 @@ pub(super) const SUFFIX: &str = ".blob";
 pub(super) const HEADER_LEN: usize = 5;
 const BLOCK_LEN: usize = 1 << 10;
 /// The unit in which a device fails to read.
-const PAGE_LEN: u32 = 4 << 10;
+pub(super) const PAGE_LEN: u32 = 4 << 10;
 const GUARD_LEN_LEN: usize = 4;
 /// The writer's latest files stay open and in the page cache. Older ones are read much later or never: they would
 /// displace other data, and touching a page for the first time is expensive on a virtual machine.

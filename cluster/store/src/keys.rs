@@ -19,7 +19,7 @@
 //! place = file:u32 offset:u32 len:u32
 //! ```
 //!
-//! A place names a record in a [blob file](crate::files), and the mark is the [journal's](crate::journal).
+//! A place names a record in a [blob file](crate::files), and a [mark](crate::mark) describes the last write.
 //! An entry's data lacks the [shared bodies](warren_cluster::log::bodies) that it refers to. Each reference is also a key
 //! with tag 05, so that a starting node finds them without reading the entries.
 //!
@@ -260,6 +260,11 @@ pub(crate) fn seal(key: &[u8], pieces: &[&[u8]]) -> ([u8; CRC_LEN], Vec<u8>) {
 pub(crate) fn decode_record<'a>(key: &[u8], value: &'a [u8]) -> Option<&'a [u8]> {
     let (mut crc, rest) = value.split_at_checked(CRC_LEN)?;
     rest.get(..parity::data_len(rest.len())?).filter(|_| crc.get_u32_le() == checksum(key, [rest]))
+}
+
+/// Whether a value is intact, or its parity can make it so.
+pub(crate) fn is_intact_or_correctable(key: &[u8], value: &[u8]) -> bool {
+    decode_record(key, value).is_some() || corrected(key, value).is_some()
 }
 
 /// A corrupt value as it was written, if its parity can tell that.

@@ -6,17 +6,17 @@
 //! only has its place in one of the store's own blob `files`, so those bytes are written once.
 
 use std::collections::BTreeSet;
-use std::fs::{File, TryLockError};
+use std::fs::File;
 use std::ops::Range;
 use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::Poll;
 
-use bytes::{Buf, BufMut, Bytes};
+use bytes::Bytes;
 use prost::Message;
 use rocksdb::{
     BlockBasedOptions, Cache, ColumnFamily, ColumnFamilyDescriptor, DB, DBCompressionType, DBRawIterator,
-    DBRecoveryMode, ErrorKind, LogLevel, Options,
+    DBRecoveryMode, LogLevel, Options,
 };
 use warren_cluster::GroupId;
 #[cfg(test)]
@@ -24,14 +24,12 @@ use warren_cluster::log::bodies;
 use warren_cluster::log::bodies::{BodyKey, FindBodies, Holders, Stripped};
 use warren_cluster::log::remains::Remains;
 use warren_cluster::log::{Error, Identity, LogEntry, LogStore, ReplicaState, Write};
-use warren_host::files::supports_direct_io;
 
 use self::batch::{Batch, Removals, Source};
 pub use self::damaged::DamagedStore;
-use self::disk::{Disk, write_error};
-use self::files::Place;
-use self::journal::{Journal, Recovery};
+use self::disk::Disk;
 use self::known::KnownGroups;
+use self::open::shows_damage;
 use self::places::Key;
 use self::read::{Mode, join};
 pub use self::upkeep::PERIOD as UPKEEP_PERIOD;
@@ -41,13 +39,17 @@ mod batch;
 mod damaged;
 mod disk;
 mod files;
+mod framing;
 mod journal;
 mod keys;
 mod known;
 mod manifest;
+mod mark;
+mod open;
 mod parity;
 mod places;
 mod read;
+mod recovery;
 mod scan;
 mod upkeep;
 mod view;
@@ -127,25 +129,6 @@ impl RocksStore {
         Ok(store)
     }
 
-    fn open_without_upkeep(path: &Path, identity: &Identity, sizes: Sizes) -> Result<Self, Error> {
-        let directory = lock_directory(path)?;
-        let exists = check_directory(path)?;
-        if manifest::is_cut(path)? {
-            return Err(Error::Damaged { path: path.into(), reason: "its manifest has lost its last records".into() });
-        }
-        if exists && has_both_families(path)? {
-            // An open for writing drops what follows an unreadable part of the write-ahead log, so this comes first.
-            let db = DB::open_cf_descriptors_read_only(&database_options(false, true), path, families(sizes), false);
-            Self::new(path, db.map_err(|error| open_error(path, &error))?, sizes).check(identity)?;
-        }
-        let db = DB::open_cf_descriptors(&database_options(supports_direct_io(path), true), path, families(sizes));
-        let mut store = Self::new(path, db.map_err(|error| open_error(path, &error))?, sizes);
-        store._directory = Some(directory);
-        store.recover(identity)?;
-        manifest::record(path);
-        Ok(store)
-    }
-
     /// Makes the store keep the [bodies](warren_cluster::log::bodies) that `find` finds in new entries once.
     pub fn sharing(mut self, find: FindBodies) -> Self {
         self.find_bodies = Some(find);
@@ -176,74 +159,6 @@ impl RocksStore {
             memtable_bytes: sizes.memtable,
             _directory: None,
         }
-    }
-
-    /// Fails unless the store is empty or this node's, and has all that it has synced.
-    fn check(&self, identity: &Identity) -> Result<Recovery, Error> {
-        self.check_identity(identity)?;
-        match Recovery::of(&self.disk.db, &self.disk.files)? {
-            Recovery { damage: Some(reason), .. } => Err(Error::Damaged { path: self.path().into(), reason }),
-            recovery => Ok(recovery),
-        }
-    }
-
-    /// Replays the journal, reads what the store keeps in memory, and makes all that durable.
-    fn recover(&self, identity: &Identity) -> Result<(), Error> {
-        let Disk { db, files, .. } = &*self.disk;
-        let failed = |error| write_error(self.path(), error);
-        self.check(identity)?.replay(db).map_err(failed)?;
-        let (lens, mark) = (files.list().map_err(failed)?, journal::last_mark(db)?.unwrap_or_default());
-        self.read_list(self.entries(), keys::holders(), |key, _| {
-            keys::split_holder(key).map(|(holder, body)| _ = lock(&self.holders).insert(holder, body))
-        })?;
-        self.read_list(self.replicas(), keys::places(), |key, place| {
-            Key::decode(&key[1..]).zip(Place::decode(place)).map(|(key, place)| self.disk.places().insert(key, place))
-        })?;
-        lens.iter().for_each(|(file, len)| self.disk.places().complete(*file, *len));
-        let file_max = self.disk.places().files.keys().next_back().copied().unwrap_or(0);
-        // Damage is reported to whoever needs the damaged record.
-        *lock(&self.known) = KnownGroups::up_to(self.group_max().unwrap_or(GroupId::MAX));
-        *lock(&self.disk.journal) =
-            Some(Journal::open(files, mark, file_max, self.disk.file_len / RING_PART).map_err(failed)?);
-        // The new mark also leaves a torn end of the journal behind.
-        self.disk.commit(true, |commit| {
-            let record = keys::encode_record(&keys::IDENTITY, &[&encode_identity(identity)]);
-            commit.batch.put_cf(self.replicas(), keys::IDENTITY, record);
-            Ok(())
-        })
-    }
-
-    /// Checks the stored identity, unless the store is empty.
-    fn check_identity(&self, identity: &Identity) -> Result<(), Error> {
-        let path = || self.path().to_path_buf();
-        let Some(value) = self.twice(|mode| self.value(self.replicas(), &keys::IDENTITY, mode))? else {
-            let foreign = || Error::Foreign { path: path(), reason: "a database without Warren's mark".into() };
-            return self.holds_nothing()?.then_some(()).ok_or_else(foreign);
-        };
-        let damaged = || Error::Damaged { path: path(), reason: "its identity is corrupt".into() };
-        let mut record = keys::decode_record(&keys::IDENTITY, &value).ok_or_else(damaged)?;
-        // In every format, the identity begins with the format's number.
-        let format = record.try_get_u32_le().map_err(|_| damaged())?;
-        if format != FORMAT {
-            return Err(Error::Format { path: path(), found: format, supported: FORMAT });
-        }
-        let found = decode_identity(record).ok_or_else(damaged)?;
-        if found != *identity {
-            return Err(Error::WrongIdentity { path: path(), found, expected: identity.clone() });
-        }
-        Ok(())
-    }
-
-    fn holds_nothing(&self) -> Result<bool, Error> {
-        for family in [self.replicas(), self.entries()] {
-            let mut rows = self.disk.db.raw_iterator_cf(family);
-            rows.seek_to_first();
-            rows.status().map_err(|error| self.read_error(&error))?;
-            if rows.valid() {
-                return Ok(false);
-            }
-        }
-        Ok(true)
     }
 
     fn path(&self) -> &Path {
@@ -336,12 +251,24 @@ impl RocksStore {
         value.map(|value| Ok(self.payload(family, key, &value).ok_or_else(corrupt)?.into_owned().into())).transpose()
     }
 
-    fn read_state(&self, group: GroupId, is_copy: bool, mode: Mode<'_>) -> Result<Option<ReplicaState>, Error> {
+    fn read_state(&self, group: GroupId, mode: Mode<'_>) -> Result<Option<ReplicaState>, Error> {
+        self.read_state_at(self.replicas(), &keys::state(group), group, mode)
+    }
+
+    /// Reads the second copy of a replica's state, which lies in the other family.
+    fn read_state_copy(&self, group: GroupId, mode: Mode<'_>) -> Result<Option<ReplicaState>, Error> {
+        self.read_state_at(self.entries(), &keys::copy(&keys::state(group)), group, mode)
+    }
+
+    fn read_state_at(
+        &self,
+        family: &ColumnFamily,
+        key: &[u8],
+        group: GroupId,
+        mode: Mode<'_>,
+    ) -> Result<Option<ReplicaState>, Error> {
         let corrupt = || Error::CorruptRecord { group, what: "replica state".to_owned() };
-        let record = match is_copy {
-            true => self.read_record(self.entries(), &keys::copy(&keys::state(group)), mode, corrupt)?,
-            false => self.read_record(self.replicas(), &keys::state(group), mode, corrupt)?,
-        };
+        let record = self.read_record(family, key, mode, corrupt)?;
         record.map(|record| ReplicaState::decode(record).map_err(|_| corrupt())).transpose()
     }
 }
@@ -357,7 +284,7 @@ impl LogStore for RocksStore {
         if lock(&self.known).lacks(group) {
             return Ok(None);
         }
-        self.twice(|mode| self.read_state(group, false, mode))
+        self.twice(|mode| self.read_state(group, mode))
     }
 
     fn generations(&self, group: GroupId) -> Result<Vec<u32>, Error> {
@@ -505,114 +432,14 @@ fn number(db: &DB, family: &ColumnFamily, property: &str) -> u64 {
     db.property_int_value_cf(family, property).ok().flatten().unwrap_or(0)
 }
 
-fn encode_identity(identity: &Identity) -> Vec<u8> {
-    let mut out = Vec::new();
-    out.put_u32_le(FORMAT);
-    for name in [&identity.cluster, &identity.node] {
-        out.put_u32_le(name.len() as u32);
-        out.put_slice(name.as_bytes());
-    }
-    out
-}
-
-fn decode_identity(mut rest: &[u8]) -> Option<Identity> {
-    let mut name = || {
-        let len = rest.try_get_u32_le().ok()?;
-        let (name, left) = rest.split_at_checked(len as usize)?;
-        rest = left;
-        String::from_utf8(name.to_vec()).ok()
-    };
-    Some(Identity { cluster: name()?, node: name()? })
-}
-
-/// Creates the directory if necessary. RocksDB's own lock would come too late: the checks before it must not see another
-/// process change the files.
-fn lock_directory(path: &Path) -> Result<File, Error> {
-    let directory = std::fs::create_dir_all(path).and_then(|()| File::open(path));
-    let directory = directory.map_err(|error| unusable(path, &error))?;
-    match directory.try_lock() {
-        Err(TryLockError::WouldBlock) => Err(Error::Locked { path: path.into() }),
-        // Not every file system can lock a directory.
-        Ok(()) | Err(TryLockError::Error(_)) => Ok(directory),
-    }
-}
-
-/// Checks the directory's contents. Returns whether it holds a database.
-fn check_directory(path: &Path) -> Result<bool, Error> {
-    let unusable = |error| unusable(path, &error);
-    let mut names = Vec::new();
-    for file in std::fs::read_dir(path).map_err(unusable)? {
-        names.push(file.map_err(unusable)?.file_name().to_string_lossy().into_owned());
-    }
-    let has_data = |name: &&String| {
-        [".sst", ".log", files::SUFFIX, journal::SYNCED, journal::RING].iter().any(|end| name.ends_with(end))
-    };
-    match (names.iter().find(has_data), names.iter().any(|name| name == "CURRENT")) {
-        (Some(_), true) => return Ok(true),
-        (Some(name), false) => {
-            return Err(Error::Damaged { path: path.into(), reason: format!("it holds {name} but no file CURRENT") });
-        }
-        (None, _) => {}
-    }
-    // Leftovers of an interrupted first open, and the file system's own `lost+found`.
-    let is_harmless = |name: &&String| {
-        ["CURRENT", "LOCK", "LOG", "IDENTITY", "lost+found"].contains(&name.as_str())
-            || ["LOG.old.", "MANIFEST-", "OPTIONS-"].iter().any(|prefix| name.starts_with(prefix))
-            || name.ends_with(".dbtmp")
-    };
-    if let Some(name) = names.iter().find(|name| !is_harmless(name)) {
-        return Err(Error::Foreign { path: path.into(), reason: format!("it holds {name}") });
-    }
-    // RocksDB refuses a database without a write-ahead log, so it begins anew.
-    let mut begun = names.iter().filter(|name| *name == "CURRENT");
-    begun.try_for_each(|name| std::fs::remove_file(path.join(name))).map(|()| false).map_err(unusable)
-}
-
-/// Fails if the database has another family than the store's two.
-fn has_both_families(path: &Path) -> Result<bool, Error> {
-    let families = DB::list_cf(&Options::default(), path).map_err(|error| open_error(path, &error))?;
-    match families.iter().find(|family| ![keys::REPLICAS, keys::ENTRIES].contains(&family.as_str())) {
-        Some(family) => Err(Error::Foreign { path: path.into(), reason: format!("a database with a family {family}") }),
-        None => Ok(families.len() == 2),
-    }
-}
-
-fn unusable(path: &Path, error: &std::io::Error) -> Error {
-    Error::Unusable { path: path.into(), reason: error.to_string() }
-}
-
-/// Whether a failed read shows that a file is corrupt or gone. An error of the device says nothing about the data, even
-/// where RocksDB reports it as corruption.
-fn shows_damage(error: &rocksdb::Error) -> bool {
-    let says = |text| error.as_ref().contains(text);
-    says("No such file") || (error.kind() == ErrorKind::Corruption && !says("IO error"))
-}
-
-fn open_error(path: &Path, error: &rocksdb::Error) -> Error {
-    let path = path.to_path_buf();
-    let reason = error.to_string();
-    let says = |texts: &[&str]| texts.iter().any(|text| reason.contains(text));
-    if says(&["No space left"]) {
-        Error::NoSpace { path, reason }
-    } else if says(&["While lock file", "lock hold by current process"]) {
-        Error::Locked { path }
-    } else if says(&["Permission denied", "Read-only file system", "Operation not permitted"]) {
-        Error::Unusable { path, reason }
-    } else if says(&["IO error"]) && !shows_damage(error) {
-        Error::Io(reason)
-    } else {
-        Error::Damaged { path, reason }
-    }
-}
-
-/// With `verifies_logs`, a write-ahead log only counts if the one before it is whole.
+/// With `verifies_logs`, each file of the write-ahead log describes the one before it, and there must be such a file.
 fn database_options(is_direct: bool, verifies_logs: bool) -> Options {
     let mut options = Options::default()
         .get_options_from_string(format!("track_and_verify_wals={verifies_logs}"))
         .expect("RocksDB has this option");
     options.create_if_missing(true);
     options.create_missing_column_families(true);
-    // The journal decides whether what follows the first unreadable record is a torn tail.
+    // Recovery has checked the log and cut it. Should RocksDB find a fault all the same, it must not go on behind it.
     options.set_wal_recovery_mode(DBRecoveryMode::PointInTime);
     options.set_max_total_wal_size(WAL_BYTES_MAX);
     options.set_max_open_files(OPEN_FILES_MAX);

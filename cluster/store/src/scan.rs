@@ -1,66 +1,106 @@
 //! Finds records in tables without RocksDB, which refuses a whole file if its footer or index is damaged.
 //!
 //! Removed records are found too, so a scan only supplies a record that is known to be needed.
+//!
+//! ```text
+//! table  = block* index footer
+//! block  = record* restart:u32* count:u32 kind:u8 crc:u32            the first restart is 0
+//! record = shared_len:varint rest_len:varint value_len:varint rest_of_key value
+//! ```
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::ops::Range;
 use std::os::unix::fs::FileExt as _;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use super::keys;
+use super::view::TABLE_SUFFIX;
 
 /// In a table, each key ends with a sequence number and a type.
 const KEY_SUFFIX_LEN: usize = 8;
-/// A block of a table ends with a `u32` for each this many records, their count, a type and a checksum.
+/// A block has a restart for each this many records.
 const RESTART_INTERVAL: usize = 16;
+const RESTART_LEN: usize = 4;
+/// What follows a block's restarts.
 const BLOCK_TRAILER_LEN: usize = 9;
 
-/// The file and the place of each value that is intact or can be corrected, by its key.
-pub(super) struct Scan(BTreeMap<Vec<u8>, (Arc<Path>, Range<usize>)>);
+/// Where the newest value of each key lies that is intact or can be corrected.
+pub(super) struct Scan(BTreeMap<Vec<u8>, Location>);
+
+struct Location {
+    table: Arc<Path>,
+    value: Range<usize>,
+}
+
+/// The keys of a table, each with the place of its value, up to the first record that makes no sense.
+struct Records<'a> {
+    table: &'a [u8],
+    rest: &'a [u8],
+    /// The last key, with its suffix.
+    key: Vec<u8>,
+    /// The number of records that were read from the present block.
+    in_block: usize,
+}
 
 impl Scan {
-    /// Reads all tables of the store, the newest last.
+    /// Reads all tables of the store. One that cannot be read supplies nothing.
     pub(super) fn of(directory: &Path) -> Self {
-        let files = fs::read_dir(directory).into_iter().flatten().flatten().map(|file| Arc::<Path>::from(file.path()));
-        let mut places = BTreeMap::new();
-        let tables = files.filter(|path| path.extension().is_some_and(|ending| ending == "sst"));
-        for path in tables.collect::<BTreeSet<_>>() {
-            let bytes = fs::read(&path).unwrap_or_default();
-            for (key, place) in table_records(&bytes) {
-                let value = &bytes[place.clone()];
-                if keys::decode_record(&key, value).is_some() || keys::corrected(&key, value).is_some() {
-                    places.insert(key, (path.clone(), place));
+        let mut locations = BTreeMap::new();
+        for path in tables_oldest_first(directory) {
+            let Ok(bytes) = fs::read(&path) else { continue };
+            let table = Arc::<Path>::from(path);
+            for (key, value) in (Records { table: &bytes, rest: &bytes, key: Vec::new(), in_block: 0 }) {
+                if keys::is_intact_or_correctable(&key, &bytes[value.clone()]) {
+                    locations.insert(key, Location { table: table.clone(), value });
                 }
             }
         }
-        Self(places)
+        Self(locations)
     }
 
     pub(super) fn value(&self, key: &[u8]) -> Option<Vec<u8>> {
-        let (path, place) = self.0.get(key)?;
-        let mut value = vec![0; place.len()];
-        File::open(path).and_then(|file| file.read_exact_at(&mut value, place.start as u64)).ok()?;
+        let location = self.0.get(key)?;
+        let mut value = vec![0; location.value.len()];
+        let table = File::open(&location.table).ok()?;
+        table.read_exact_at(&mut value, location.value.start as u64).ok()?;
         Some(value)
     }
 }
 
-/// The records of a table, up to the first that makes no sense. Each has three varints: how much of its key it shares
-/// with the previous one, and the lengths of the rest of the key and of the value, which follow.
-fn table_records(file: &[u8]) -> Vec<(Vec<u8>, Range<usize>)> {
-    let (mut rest, mut key, mut in_block) = (file, Vec::new(), 0_usize);
-    let next = || {
-        if rest.starts_with(&[0; 4]) {
-            rest = rest.get(4 * std::mem::take(&mut in_block).div_ceil(RESTART_INTERVAL) + BLOCK_TRAILER_LEN..)?;
+fn tables_oldest_first(directory: &Path) -> BTreeSet<PathBuf> {
+    let Ok(files) = fs::read_dir(directory) else { return BTreeSet::new() };
+    let tables = files.flatten().filter(|file| file.file_name().to_string_lossy().ends_with(TABLE_SUFFIX));
+    tables.map(|file| file.path()).collect()
+}
+
+impl Records<'_> {
+    fn take_len(&mut self) -> Option<usize> {
+        prost::decode_length_delimiter(&mut self.rest).ok()
+    }
+}
+
+impl Iterator for Records<'_> {
+    type Item = (Vec<u8>, Range<usize>);
+
+    fn next(&mut self) -> Option<Self::Item> {
+        // No record begins as the first restart does, because no key is empty.
+        if self.rest.starts_with(&[0; RESTART_LEN]) {
+            let restarts = self.in_block.div_ceil(RESTART_INTERVAL);
+            self.rest.split_off(..restarts * RESTART_LEN + BLOCK_TRAILER_LEN)?;
+            self.in_block = 0;
         }
-        let mut len = || prost::decode_length_delimiter(&mut rest).ok();
-        let (shared_len, key_len, value_len) = (len()?, len()?, len()?);
-        key = [key.get(..shared_len)?, rest.split_off(..key_len)?].concat();
-        rest.split_off(..value_len)?;
-        in_block += 1;
-        let end = file.len() - rest.len();
-        Some((key[..key.len().checked_sub(KEY_SUFFIX_LEN)?].to_vec(), end - value_len..end))
-    };
-    std::iter::from_fn(next).collect()
+
+        let shared_len = self.take_len()?;
+        let rest_len = self.take_len()?;
+        let value_len = self.take_len()?;
+        self.key = [self.key.get(..shared_len)?, self.rest.split_off(..rest_len)?].concat();
+        let value_start = self.table.len() - self.rest.len();
+        self.rest.split_off(..value_len)?;
+        self.in_block += 1;
+
+        let key_len = self.key.len().checked_sub(KEY_SUFFIX_LEN)?;
+        Some((self.key[..key_len].to_vec(), value_start..value_start + value_len))
+    }
 }

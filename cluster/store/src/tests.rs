@@ -4,12 +4,17 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use rocksdb::perf::{PerfContext, PerfMetric, PerfStatsLevel, set_perf_stats};
 
+use warren_host::files::supports_direct_io;
+
 use self::device::SYNCS;
+use super::files::Place;
+use super::open::encode_identity;
 use super::suite::{self, append, entries, entry, remove, state};
 use super::*;
 
 mod device;
 mod faults;
+mod pages;
 mod sharing;
 
 /// A temporary directory that is deleted on drop.
@@ -226,12 +231,14 @@ fn a_missing_cut_or_garbled_write_ahead_log_is_damage_unless_the_ring_makes_up_f
     for (name, how) in logs.iter().flat_map(|name| ["missing", "cut", "zeros", "length", "type"].map(|how| (name, how)))
     {
         let copy = killed(&directory);
+        // All but the first log begin with a record that describes the one before, and holds no write.
+        let first_write = if *name == logs[0] { 0 } else { 31 };
         match how {
             "missing" => std::fs::remove_file(copy.0.join(name)).expect("a writable directory"),
             "cut" => damage(&copy, name, |bytes| bytes.truncate(bytes.len() / 2)),
             "zeros" => damage(&copy, name, |bytes| bytes.fill(0)),
-            "length" => damage(&copy, name, |bytes| bytes[5] ^= 0x10),
-            _ => damage(&copy, name, |bytes| bytes[6] ^= 4),
+            "length" => damage(&copy, name, |bytes| bytes[first_write + 5] ^= 0x10),
+            _ => damage(&copy, name, |bytes| bytes[first_write + 6] ^= 4),
         }
         let with_ring = killed(&copy);
         match with_ring
@@ -550,6 +557,7 @@ fn a_corrupt_file_is_named() {
     let left = directory.open_damaged();
     assert!(!left.has_forgotten());
     assert!((1..2001).all(|index| left.entry(1, 1, index) == Ok(Some(entry(index, 1, 20)))));
+    drop(left);
     damage(&directory, ".sst", |bytes| bytes.truncate(bytes.len() - 1));
     let left = directory.open_damaged();
     assert!((1..2001).all(|index| left.entry(1, 1, index) == Ok(Some(entry(index, 1, 20)))), "without its footer");

@@ -1,93 +1,91 @@
-//! A temporary directory in which RocksDB opens the files of a store that it refuses. The store itself is not changed.
+//! A temporary directory in which RocksDB opens the tables of a damaged store. The store itself is not changed.
+//!
+//! A view has no write-ahead log, so no damage there can keep RocksDB from opening the tables.
 
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use rocksdb::DB;
+use rocksdb::{Cache, DB, Options};
 
-use super::manifest::{self, BLOCK};
-use super::{database_options, files, keys};
+use super::manifest::{self, CURRENT};
+use super::{BLOCK_CACHE, database_options, family_options, keys};
 
-/// The directory, which is deleted on drop. It has links to the store's files, and copies of its write-ahead logs.
-pub(super) struct View(pub(super) PathBuf);
+pub(super) const TABLE_SUFFIX: &str = ".sst";
+/// Far more than a write-ahead log and its journals hold, so a view never flushes, and needs no room for that.
+const MEMTABLE_BYTES: usize = 1 << 30;
+
+/// The directory, which is deleted on drop. It has links to the store's tables, and a manifest of its own.
+pub(super) struct View {
+    path: PathBuf,
+    pub(super) trust: Trust,
+    /// The number of tables in the store's directory.
+    pub(super) table_count: usize,
+}
+
+/// How much of the store's own bookkeeping a view relies on.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Trust {
+    /// The manifest is intact, and each table that it names can be opened. So no flushed write is missing without a trace.
+    Whole,
+    /// The manifest is intact, but tables may be missing or cannot be opened.
+    Manifest,
+    /// RocksDB makes a new manifest from the tables that it can open.
+    Tables,
+}
 
 impl View {
-    /// A view of all files. `mend_log` may change the copies of the write-ahead logs.
-    pub(super) fn whole(store: &Path, mend_log: fn(&mut [u8])) -> io::Result<Self> {
-        let view = Self::linking(store, |name| !name.ends_with(".log") && !name.ends_with(files::SUFFIX))?;
-        view.copy_logs(store, "", mend_log).map(|()| view)
-    }
-
-    /// A view with a new manifest, which RocksDB makes from the tables.
-    pub(super) fn with_new_manifest(store: &Path) -> io::Result<Self> {
-        let view = Self::linking(store, |name| name.ends_with(".sst"))?;
-        let mut options = database_options(false, false);
-        options.set_disable_auto_compactions(true);
-        if fs::read_dir(&view.0)?.next().is_some() {
-            DB::repair(&options, &view.0).map_err(io::Error::other)?;
-        }
-        // This creates a family that has no table yet.
-        let families = [keys::REPLICAS, keys::ENTRIES].map(|name| (name, options.clone()));
-        DB::open_cf_with_opts(&options, &view.0, families).map_err(io::Error::other)?;
-        // RocksDB replays only logs whose numbers are higher than those in the new manifest.
-        view.copy_logs(store, "10", accept_records).map(|()| view)
-    }
-
-    fn linking(store: &Path, is_linked: fn(&str) -> bool) -> io::Result<Self> {
+    pub(super) fn new(store: &Path, trust: Trust) -> io::Result<Self> {
         let path = store.with_extension("view");
         // A process that was killed may have left one.
-        drop(Self(path.clone()));
+        let _ = fs::remove_dir_all(&path);
         fs::create_dir(&path)?;
-        let view = Self(path);
+        let mut view = Self { path, trust, table_count: 0 };
+
         for file in fs::read_dir(std::path::absolute(store)?)? {
             let file = file?;
-            if is_linked(&file.file_name().to_string_lossy()) {
-                std::os::unix::fs::symlink(file.path(), view.0.join(file.file_name()))?;
+            let name = file.file_name().to_string_lossy().into_owned();
+            if name.ends_with(TABLE_SUFFIX) {
+                std::os::unix::fs::symlink(file.path(), view.path.join(name))?;
+                view.table_count += 1;
+            } else if trust != Trust::Tables && (name == CURRENT || name.starts_with(manifest::PREFIX)) {
+                fs::copy(file.path(), view.path.join(name))?;
             }
+        }
+
+        if trust == Trust::Tables {
+            if view.table_count > 0 {
+                DB::repair(&view.options(), &view.path).map_err(io::Error::other)?;
+            }
+            // This creates a family that has no table.
+            view.open().map_err(io::Error::other)?;
         }
         Ok(view)
     }
 
-    fn copy_logs(&self, store: &Path, prefix: &str, mend_log: fn(&mut [u8])) -> io::Result<()> {
-        for file in fs::read_dir(store)? {
-            let name = file?.file_name().to_string_lossy().into_owned();
-            if name.ends_with(".log") {
-                let (from, to) = (std::path::absolute(store.join(&name))?, self.0.join(format!("{prefix}{name}")));
-                match fs::read(&from) {
-                    Ok(mut log) => {
-                        mend_log(&mut log);
-                        fs::write(to, log)?;
-                    }
-                    // RocksDB reads as far as the device lets it.
-                    Err(_) => std::os::unix::fs::symlink(from, to)?,
-                }
-            }
-        }
-        Ok(())
+    pub(super) fn path(&self) -> &Path {
+        &self.path
+    }
+
+    pub(super) fn options(&self) -> Options {
+        let mut options = database_options(false, false)
+            .get_options_from_string("avoid_flush_during_shutdown=true;allow_fallocate=false")
+            .expect("RocksDB has these options");
+        options.set_disable_auto_compactions(true);
+        options.set_paranoid_checks(self.trust == Trust::Whole);
+        options
+    }
+
+    /// Opens the tables, so that writes can be added in memory.
+    pub(super) fn open(&self) -> Result<DB, rocksdb::Error> {
+        let mut family = family_options(&Cache::new_lru_cache(BLOCK_CACHE), MEMTABLE_BYTES);
+        family.set_disable_auto_compactions(true);
+        let families = [keys::REPLICAS, keys::ENTRIES].map(|name| (name, family.clone()));
+        DB::open_cf_with_opts(&self.options(), &self.path, families)
     }
 }
 
 impl Drop for View {
     fn drop(&mut self) {
-        let _ = fs::remove_dir_all(&self.0);
-    }
-}
-
-/// Gives the damaged records of a write-ahead log the checksums that RocksDB expects. It would drop the whole write and
-/// the rest of the block, whereas the values' own checksums cost only the damaged value. Records after the last intact
-/// one stay as they are: a power cut may have torn them.
-pub(super) fn accept_records(log: &mut [u8]) {
-    let (mut end, mut damaged) = (0, Vec::new());
-    while end < log.len() {
-        let Some(record) = manifest::record_after(log, end) else {
-            end = (end + 1).next_multiple_of(BLOCK);
-            continue;
-        };
-        let masked = manifest::checksum(&log[record.clone()]);
-        damaged.push((record.start, masked));
-        if log[record.start..].starts_with(&masked) {
-            damaged.drain(..).for_each(|(at, masked)| log[at..at + masked.len()].copy_from_slice(&masked));
-        }
-        end = record.end;
+        let _ = fs::remove_dir_all(&self.path);
     }
 }

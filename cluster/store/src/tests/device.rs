@@ -6,6 +6,7 @@ use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::c_int;
 use std::fs;
+use std::ops::Range;
 use std::os::fd::{AsRawFd as _, BorrowedFd};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
@@ -16,7 +17,7 @@ use super::Directory;
 use crate::journal::RING;
 use crate::lock;
 
-const PAGE: usize = 4 << 10;
+pub(super) const PAGE: usize = 4 << 10;
 const SECTOR: usize = 512;
 
 static DEVICES: Mutex<BTreeMap<PathBuf, Arc<Mutex<Device>>>> = Mutex::new(BTreeMap::new());
@@ -72,7 +73,20 @@ pub(super) struct Device {
     named: BTreeSet<String>,
     /// The durable content of the one file that is overwritten.
     ring: Vec<u8>,
+    /// For each page, by its file and its offset: the contents that it has had, oldest first.
+    versions: BTreeMap<(String, usize), Vec<Vec<u8>>>,
     pub(super) image: Option<Directory>,
+}
+
+/// A file in which one page is wrong.
+pub(super) struct Harm {
+    pub(super) name: String,
+    /// The wrong bytes.
+    pub(super) bytes: Range<usize>,
+    /// Of the whole file.
+    pub(super) content: Vec<u8>,
+    /// Whether only bytes that were not synced are wrong, so that a power cut can do this to a sound device.
+    pub(super) is_power_cut: bool,
 }
 
 /// Takes the device away on drop.
@@ -92,6 +106,15 @@ fn lens(directory: &Path) -> BTreeMap<String, usize> {
         .collect()
 }
 
+fn is_appended(name: &str) -> bool {
+    [".log", ".blob", ".sst"].iter().any(|ending| name.ends_with(ending))
+}
+
+/// Whether a power cut can harm what follows the synced length of this file. Others are synced before they get their name.
+fn can_be_torn(name: &str) -> bool {
+    is_appended(name) || name.starts_with("MANIFEST") || name.ends_with("SYNCED")
+}
+
 impl Device {
     /// After a kill, `earlier` is the device that knows what is durable. Otherwise everything is.
     pub(super) fn attach(
@@ -106,8 +129,18 @@ impl Device {
         let named = earlier.map_or_else(|| synced.keys().cloned().collect(), |earlier| earlier.named.clone());
         let ring =
             earlier.map_or_else(|| fs::read(directory.join(RING)).unwrap_or_default(), |earlier| earlier.ring.clone());
-        let device =
-            Self { directory: directory.clone(), random, fault, bug, calls_left, synced, named, ring, image: None };
+        let device = Self {
+            directory: directory.clone(),
+            random,
+            fault,
+            bug,
+            calls_left,
+            synced,
+            named,
+            ring,
+            versions: BTreeMap::new(),
+            image: None,
+        };
         Attached(lock(&DEVICES).entry(directory).insert_entry(Arc::new(Mutex::new(device))).get().clone())
     }
 
@@ -129,11 +162,8 @@ impl Device {
         let image = Directory::new();
         for name in lens(&self.directory).into_keys() {
             let Ok(mut bytes) = fs::read(self.directory.join(&name)) else { continue };
-            let is_appended = [".log", ".blob", ".sst"].iter().any(|ending| name.ends_with(ending));
-            if self.fault == Fault::PowerCut
-                && (is_appended || name.starts_with("MANIFEST") || name.ends_with("SYNCED"))
-            {
-                if is_appended && !self.named.contains(&name) && self.random.below(2) == 0 {
+            if self.fault == Fault::PowerCut && can_be_torn(&name) {
+                if is_appended(&name) && !self.named.contains(&name) && self.random.below(2) == 0 {
                     continue;
                 }
                 let synced = self.synced.get(&name).map_or(0, |synced| bytes.len().min(*synced));
@@ -155,6 +185,43 @@ impl Device {
             image.file(&name, &bytes);
         }
         self.image = Some(image);
+    }
+
+    /// Notes the present content of each page, to which [`Device::harms`] can set it back.
+    pub(super) fn remember_pages(&mut self) {
+        for name in lens(&self.directory).into_keys() {
+            let Ok(content) = fs::read(self.directory.join(&name)) else { continue };
+            for (start, page) in (0..).step_by(PAGE).zip(content.chunks(PAGE)) {
+                let versions = self.versions.entry((name.clone(), start)).or_default();
+                if versions.last().is_none_or(|last| last != page) {
+                    versions.push(page.to_vec());
+                }
+            }
+        }
+    }
+
+    /// For each page of each file: it reads as zeros, the device has lost all writes to it but the first, and the device
+    /// has lost the last write to it.
+    pub(super) fn harms(&self) -> Vec<Harm> {
+        let mut harms = Vec::new();
+        for ((name, start), versions) in &self.versions {
+            let Ok(original) = fs::read(self.directory.join(name)) else { continue };
+            let page = *start..original.len().min(start + PAGE);
+            let earlier = &versions[..versions.len() - 1];
+            let mut replacements = BTreeSet::from([Vec::new()]);
+            replacements.extend(earlier.first().cloned());
+            replacements.extend(earlier.last().cloned());
+
+            for mut replacement in replacements {
+                replacement.resize(page.len(), 0);
+                let mut content = original.clone();
+                content[page.clone()].copy_from_slice(&replacement);
+                let Some(first_wrong) = page.clone().find(|at| content[*at] != original[*at]) else { continue };
+                let is_power_cut = can_be_torn(name) && first_wrong >= self.synced.get(name).copied().unwrap_or(0);
+                harms.push(Harm { name: name.clone(), bytes: first_wrong..page.end, content, is_power_cut });
+            }
+        }
+        harms
     }
 
     /// `name` is empty for the directory.

@@ -1,0 +1,143 @@
+//! Finds the [journals](crate::journal) in a blob file or in the ring, also behind damage.
+
+use std::borrow::Cow;
+
+use bytes::Buf as _;
+
+use super::logged::LoggedWrite;
+use crate::files::{self, HEADER_LEN};
+use crate::keys;
+use crate::mark::{Mark, StoreId};
+
+/// A journal that is intact, or that could be corrected.
+pub(super) struct FoundJournal {
+    /// Consecutive writes, and at least one. Only the last can have records in a blob file.
+    pub(super) writes: Vec<LoggedWrite>,
+    /// In a blob file: a record of the last write is unreadable, so the sync of that write may not have ended.
+    pub(super) lacks_records: bool,
+}
+
+/// A record of a blob file or of the ring, as it was written.
+struct Record<'a> {
+    key: Vec<u8>,
+    value: Cow<'a, [u8]>,
+}
+
+impl FoundJournal {
+    /// The mark of the write that this journal was synced for.
+    pub(super) fn last(&self) -> Mark {
+        self.writes.last().expect("a journal has a write").mark
+    }
+}
+
+impl Record<'_> {
+    fn len(&self) -> usize {
+        HEADER_LEN + self.key.len() + self.value.len()
+    }
+}
+
+/// The journals in `file` from the offset `start` on.
+pub(super) fn find(file: &[u8], mut start: usize, store_id: &StoreId) -> Vec<FoundJournal> {
+    let mut found = Vec::new();
+    let mut has_skipped = false;
+    while start < file.len() {
+        let Some(record) = record_at(file, start) else {
+            has_skipped = true;
+            start = next_journal(file, start + 1, store_id);
+            continue;
+        };
+
+        if record.key == store_id
+            && let Some(writes) = decode_writes(files::payload(&record.value))
+        {
+            let mut journal = FoundJournal { writes, lacks_records: false };
+            // What was skipped may also belong to an earlier write.
+            journal.lacks_records = has_skipped && !are_readable(file, journal.last().offset as usize, start);
+            has_skipped = false;
+            found.push(journal);
+        }
+        start += record.len();
+    }
+    found
+}
+
+/// The store's id, if `ring` begins with a readable journal.
+pub(super) fn store_id_in(ring: &[u8]) -> Option<StoreId> {
+    record_at(ring, 0)?.key.try_into().ok()
+}
+
+/// Returns `None` unless the `payload` of a journal has one or more writes, with the numbers that it announces.
+fn decode_writes(mut payload: &[u8]) -> Option<Vec<LoggedWrite>> {
+    let first_number = payload.try_get_u64_le().ok()?;
+    let mut writes = Vec::new();
+    for number in first_number.. {
+        let len = payload.try_get_u32_le().ok()?;
+        let write = LoggedWrite::decode(payload.split_off(..len as usize)?)?;
+        if write.mark.number != number {
+            return None;
+        }
+        writes.push(write);
+        if payload.is_empty() {
+            break;
+        }
+    }
+    Some(writes)
+}
+
+/// The offset of the next header of a journal from `start` on, or else the end of `file`.
+/// Other records are not searched for: a client's message could look like one.
+fn next_journal(file: &[u8], start: usize, store_id: &StoreId) -> usize {
+    let mut heads = file[start..].windows(HEADER_LEN + store_id.len());
+    let distance = heads.position(|head| usize::from(head[0]) == store_id.len() && head.ends_with(store_id));
+    distance.map_or(file.len(), |distance| start + distance)
+}
+
+/// Whether readable records fill `file` from `start` to `end`.
+fn are_readable(file: &[u8], mut start: usize, end: usize) -> bool {
+    while start < end {
+        let Some(record) = record_at(file, start) else { return false };
+        start += record.len();
+    }
+    start == end
+}
+
+/// The record at `start`. Its parity can correct its value, and its checksum a flipped bit in its header or its key.
+fn record_at(file: &[u8], start: usize) -> Option<Record<'_>> {
+    let (&header, rest) = file.get(start..)?.split_first_chunk()?;
+    if let Some((key, value)) = files::record(header, rest) {
+        if keys::decode_record(key, value).is_some() {
+            return Some(Record { key: key.to_vec(), value: Cow::Borrowed(value) });
+        }
+        if let Some(corrected) = keys::corrected(key, value) {
+            return Some(Record { key: key.to_vec(), value: Cow::Owned(corrected) });
+        }
+        if let Some(key) = corrected_key(key, value) {
+            return Some(Record { key, value: Cow::Borrowed(value) });
+        }
+    }
+    with_corrected_header(header, rest)
+}
+
+/// The key for which `value` is intact, if it differs from `key` in one bit.
+fn corrected_key(key: &[u8], value: &[u8]) -> Option<Vec<u8>> {
+    (0..8 * key.len()).find_map(|bit| {
+        let mut key = key.to_vec();
+        flip(&mut key, bit);
+        keys::decode_record(&key, value).is_some().then_some(key)
+    })
+}
+
+/// The intact record at the start of `rest`, if its header differs from `header` in one bit.
+fn with_corrected_header(header: [u8; HEADER_LEN], rest: &[u8]) -> Option<Record<'_>> {
+    (0..8 * HEADER_LEN).find_map(|bit| {
+        let mut header = header;
+        flip(&mut header, bit);
+        let (key, value) = files::record(header, rest)?;
+        keys::decode_record(key, value)?;
+        Some(Record { key: key.to_vec(), value: Cow::Borrowed(value) })
+    })
+}
+
+fn flip(bytes: &mut [u8], bit: usize) {
+    bytes[bit / 8] ^= 1 << (bit % 8);
+}

@@ -1,0 +1,144 @@
+//! A write as the write-ahead log and the journals have it: a batch in RocksDB's format.
+//!
+//! ```text
+//! batch     = sequence:u64 count:u32 operation*count                  little-endian
+//! operation = tag:u8 family:varint? (len:varint bytes){1,2}           without a family, it is the replicas'
+//! ```
+
+use bytes::Buf as _;
+use rocksdb::{DB, WriteBatch};
+
+use super::tables::Flushed;
+use crate::mark::Mark;
+use crate::{entries, keys, replicas};
+
+const DELETE: u8 = 0x0;
+const PUT: u8 = 0x1;
+const FAMILY_DELETE: u8 = 0x4;
+const FAMILY_PUT: u8 = 0x5;
+const SINGLE_DELETE: u8 = 0x7;
+const FAMILY_SINGLE_DELETE: u8 = 0x8;
+const FAMILY_DELETE_RANGE: u8 = 0xe;
+const DELETE_RANGE: u8 = 0xf;
+
+/// A batch that has a mark, and consists of operations that the store uses.
+pub(super) struct LoggedWrite {
+    pub(super) mark: Mark,
+    batch: Vec<u8>,
+}
+
+/// One of the store's two column families.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Family {
+    Replicas,
+    Entries,
+}
+
+struct Operation<'a> {
+    family: Family,
+    key: &'a [u8],
+    change: Change<'a>,
+}
+
+enum Change<'a> {
+    Put { value: &'a [u8] },
+    Delete,
+    SingleDelete,
+    DeleteUpTo { end: &'a [u8] },
+}
+
+impl LoggedWrite {
+    /// Returns `None` if `batch` makes no sense or has no mark.
+    pub(super) fn decode(batch: &[u8]) -> Option<Self> {
+        // A write that was replayed for one family has only that family's copy of the mark.
+        let mark_copy = keys::copy(&keys::MARK);
+        let mark = operations(batch)?.iter().rev().find_map(|operation| match operation.change {
+            Change::Put { value } if operation.key == keys::MARK || operation.key == mark_copy => Mark::decode(value),
+            _ => None,
+        })?;
+        Some(Self { mark, batch: batch.to_vec() })
+    }
+
+    pub(super) fn batch(&self) -> &[u8] {
+        &self.batch
+    }
+
+    /// The part of this write that the tables lack.
+    pub(super) fn unflushed_part(&self, db: &DB, flushed: &Flushed) -> WriteBatch {
+        self.select(db, flushed, |_| true)
+    }
+
+    /// The values of a damaged write that the tables lack, and that their own checksums vouch for. A removal has no
+    /// checksum of its own, so it is left out.
+    pub(super) fn verified_part(&self, db: &DB, flushed: &Flushed) -> WriteBatch {
+        self.select(db, flushed, |operation| match operation.change {
+            Change::Put { value } => keys::is_intact_or_correctable(operation.key, value),
+            Change::Delete | Change::SingleDelete | Change::DeleteUpTo { .. } => false,
+        })
+    }
+
+    fn select(&self, db: &DB, flushed: &Flushed, is_wanted: fn(&Operation<'_>) -> bool) -> WriteBatch {
+        let mut batch = WriteBatch::default();
+        for operation in operations(&self.batch).expect("the batch has been decoded before") {
+            let (family, last_flushed) = match operation.family {
+                Family::Replicas => (replicas(db), flushed.replicas.number),
+                Family::Entries => (entries(db), flushed.entries.number),
+            };
+            // A family must not get a write twice: a single delete cancels only one put.
+            if self.mark.number <= last_flushed || !is_wanted(&operation) {
+                continue;
+            }
+            match operation.change {
+                Change::Put { value } => batch.put_cf(family, operation.key, value),
+                Change::Delete => batch.delete_cf(family, operation.key),
+                Change::SingleDelete => batch.single_delete_cf(family, operation.key),
+                Change::DeleteUpTo { end } => batch.delete_range_cf(family, operation.key, end),
+            }
+        }
+        batch
+    }
+}
+
+/// The store's identity, with its checksum, if `batch` writes it.
+pub(super) fn identity_in(batch: &[u8]) -> Option<&[u8]> {
+    operations(batch)?.iter().find_map(|operation| match operation.change {
+        Change::Put { value } if operation.family == Family::Replicas && operation.key == keys::IDENTITY => Some(value),
+        _ => None,
+    })
+}
+
+/// Returns `None` if `batch` makes no sense.
+fn operations(mut batch: &[u8]) -> Option<Vec<Operation<'_>>> {
+    let _sequence = batch.try_get_u64_le().ok()?;
+    let count = batch.try_get_u32_le().ok()?;
+    (0..count).map(|_| take_operation(&mut batch)).collect()
+}
+
+fn take_operation<'a>(rest: &mut &'a [u8]) -> Option<Operation<'a>> {
+    let tag = rest.try_get_u8().ok()?;
+    let mut family = Family::Replicas;
+    if [FAMILY_PUT, FAMILY_DELETE, FAMILY_SINGLE_DELETE, FAMILY_DELETE_RANGE].contains(&tag) {
+        // RocksDB names no family for its default one, and the store has only one other.
+        take_varint(rest)?;
+        family = Family::Entries;
+    }
+
+    let key = take_bytes(rest)?;
+    let change = match tag {
+        PUT | FAMILY_PUT => Change::Put { value: take_bytes(rest)? },
+        DELETE | FAMILY_DELETE => Change::Delete,
+        SINGLE_DELETE | FAMILY_SINGLE_DELETE => Change::SingleDelete,
+        DELETE_RANGE | FAMILY_DELETE_RANGE => Change::DeleteUpTo { end: take_bytes(rest)? },
+        _ => return None,
+    };
+    Some(Operation { family, key, change })
+}
+
+fn take_bytes<'a>(rest: &mut &'a [u8]) -> Option<&'a [u8]> {
+    let len = take_varint(rest)?;
+    rest.split_off(..len)
+}
+
+fn take_varint(rest: &mut &[u8]) -> Option<usize> {
+    prost::decode_length_delimiter(rest).ok()
+}

@@ -1,0 +1,130 @@
+//! Finds out how far the tables reach, without the write-ahead log.
+
+use std::path::Path;
+
+use rocksdb::{ColumnFamily, DB, Options};
+
+use super::Unreadable;
+use crate::mark::{Mark, StoreId};
+use crate::open::{open_error, shows_damage};
+use crate::{Error, Sizes, entries, families, keys, replicas};
+
+/// RocksDB replays the logs that it finds in its directory for them, and cannot be told to leave them alone. So it is
+/// shown a directory that always exists and has none. If it finds one all the same, it refuses to open.
+const DIRECTORY_WITHOUT_LOGS: &str = "/dev";
+
+/// What the manifest and the tables say.
+pub(crate) struct Tables {
+    pub(super) replicas: LastWrite,
+    pub(super) entries: LastWrite,
+    /// The value of the store's identity, or why it cannot be read.
+    pub(super) identity: Result<Option<Vec<u8>>, Error>,
+    /// RocksDB ignores the files of the write-ahead log with lower numbers, and deletes them sooner or later.
+    pub(crate) first_live_log: u64,
+}
+
+/// The last write that a column family has.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum LastWrite {
+    None,
+    Known(Mark),
+    /// Its mark lies in a damaged part of a table.
+    Unknown,
+}
+
+/// The last write that each family's tables have. The families are flushed apart, so either can be ahead.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Flushed {
+    pub(super) replicas: Mark,
+    pub(super) entries: Mark,
+}
+
+impl Tables {
+    /// The tables of a database that does not exist yet.
+    pub(crate) const NONE: Self =
+        Self { replicas: LastWrite::None, entries: LastWrite::None, identity: Ok(None), first_live_log: 0 };
+
+    /// Reads the database in `directory`, and changes nothing. Errors name `store`, of which it may be a view.
+    pub(crate) fn read(
+        store: &Path,
+        directory: &Path,
+        mut options: Options,
+        unreadable: Unreadable,
+    ) -> Result<Self, Error> {
+        options.set_wal_dir(DIRECTORY_WITHOUT_LOGS);
+        let fails_if_log_exists = true;
+        let db = DB::open_cf_descriptors_read_only(&options, directory, families(Sizes::MAX), fails_if_log_exists)
+            .map_err(|error| open_error(store, &error))?;
+
+        let first_live_log =
+            db.property_int_value("rocksdb.min-log-number-to-keep").map_err(|error| open_error(store, &error))?;
+        Ok(Self {
+            replicas: LastWrite::of_replicas(&db, unreadable)?,
+            entries: LastWrite::of_entries(&db, unreadable)?,
+            identity: read_twice(&db, replicas(&db), &keys::IDENTITY).map_err(|error| open_error(store, &error)),
+            first_live_log: first_live_log.expect("RocksDB has this property"),
+        })
+    }
+
+    pub(super) fn store_id(&self) -> Option<StoreId> {
+        let mark = self.replicas.mark().or_else(|| self.entries.mark())?;
+        Some(mark.store_id)
+    }
+
+    /// Whether it is known how far both families reach.
+    pub(super) fn are_known(&self) -> bool {
+        self.replicas != LastWrite::Unknown && self.entries != LastWrite::Unknown
+    }
+}
+
+impl LastWrite {
+    pub(super) fn of_replicas(db: &DB, unreadable: Unreadable) -> Result<Self, Error> {
+        Self::read(db, replicas(db), &keys::MARK, unreadable)
+    }
+
+    pub(super) fn of_entries(db: &DB, unreadable: Unreadable) -> Result<Self, Error> {
+        Self::read(db, entries(db), &keys::copy(&keys::MARK), unreadable)
+    }
+
+    fn read(db: &DB, family: &ColumnFamily, key: &[u8], unreadable: Unreadable) -> Result<Self, Error> {
+        match read_twice(db, family, key) {
+            Ok(None) => Ok(Self::None),
+            Ok(Some(value)) => Ok(Mark::decode(&value).map_or(Self::Unknown, Self::Known)),
+            Err(error) if shows_damage(&error) || unreadable == Unreadable::IsDamaged => Ok(Self::Unknown),
+            Err(error) => Err(Error::Io(error.to_string())),
+        }
+    }
+
+    pub(super) fn mark(self) -> Option<Mark> {
+        match self {
+            Self::Known(mark) => Some(mark),
+            Self::None | Self::Unknown => None,
+        }
+    }
+
+    /// The mark of this write, or `assumed` if it is unknown.
+    pub(super) fn mark_or(self, assumed: Mark) -> Mark {
+        match self {
+            Self::None => Mark::default(),
+            Self::Known(mark) => mark,
+            Self::Unknown => assumed,
+        }
+    }
+}
+
+impl Flushed {
+    /// The last write that both families have.
+    pub(super) fn in_both(&self) -> Mark {
+        std::cmp::min_by_key(self.replicas, self.entries, |mark| mark.number)
+    }
+
+    /// The number of the last write that either family has.
+    pub(super) fn in_either(&self) -> u64 {
+        self.replicas.number.max(self.entries.number)
+    }
+}
+
+/// Only a read that fails twice shows damage.
+fn read_twice(db: &DB, family: &ColumnFamily, key: &[u8]) -> Result<Option<Vec<u8>>, rocksdb::Error> {
+    db.get_cf(family, key).or_else(|_| db.get_cf(family, key))
+}

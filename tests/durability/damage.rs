@@ -125,6 +125,39 @@ fn a_node_recovers_from_corruption_in_the_middle_of_its_log() {
 }
 
 #[test]
+fn a_cluster_keeps_every_message_when_each_node_has_lost_another_page_of_its_log() {
+    const PAGE: usize = 4 << 10;
+    let mut cluster = Cluster::start();
+    publish(&cluster, 0, 0..COUNT);
+    // Each message must be on a second node beside the one that loses it.
+    cluster.await_healthy();
+    cluster.kill_all(&[0, 1, 2]);
+
+    for node in 0..3 {
+        lose_journal(&cluster, node);
+        let log = newest(&cluster, node, "log").expect("a store has a log");
+        let mut bytes = fs::read(&log).expect("the store can be read");
+        // The pages are chosen by their messages, because the nodes' logs differ in the rest.
+        let message = body(QUEUE, (0, 30 + 60 * node as u64));
+        let at = bytes.windows(message.len()).position(|stored| stored == message);
+        let at = at.unwrap_or(bytes.len() * (node + 1) / 4);
+        bytes[at / PAGE * PAGE..][..PAGE].fill(0);
+        fs::write(&log, bytes).expect("the store can be written");
+    }
+    for node in 0..3 {
+        cluster.spawn(node);
+    }
+    for node in 0..3 {
+        cluster.await_ready(node);
+    }
+    for node in 0..3 {
+        await_repaired(&mut cluster, node);
+    }
+    all_there("a page on each node", &cluster, 0, COUNT);
+    cluster.finish();
+}
+
+#[test]
 fn a_node_recovers_from_a_truncated_or_missing_log() {
     let log = |cluster: &Cluster| newest(cluster, 2, "log").expect("a store has a log");
     one_of_three("log, cut", |cluster| {

@@ -1,12 +1,17 @@
 //! Copies what can be read out of a store that is being replaced. Each replica then [repairs](super::repair) its gaps.
+//!
+//! A store that has forgotten writes can have later ones. A repair asks for a missing entry by its index and term, so the
+//! copy keeps only a log whose terms it knows: see [`Fit`].
 
 use std::collections::BTreeSet;
 use std::ops::Range;
 
+use raft::eraftpb::EntryType;
+
 use super::{members, terms};
 use crate::log::bodies::{BodyKey, Stripped};
 use crate::log::remains::Remains;
-use crate::log::{Error, LogStore, ReplicaState, Write};
+use crate::log::{Error, LogEntry, LogStore, ReplicaState, Write};
 use crate::{GroupId, NodeId};
 
 /// The size of the entries that are copied with one write.
@@ -66,6 +71,31 @@ pub fn copy(from: &dyn LogStore, to: &dyn LogStore, has_forgotten: bool, keeps: 
     }
     to.write(&[], true)?;
     Ok(Copied { is_complete: copy.is_complete, has_all_replicas })
+}
+
+/// How an entry from a store that has forgotten writes fits the terms in its replica's state.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Fit {
+    Fits,
+    /// A forgotten write has replaced or removed the entry.
+    Replaced,
+    /// The write that began the entry's term is forgotten. So it is unknown which term the missing entries before this one
+    /// have, and which of the stored ones were replaced. With a wrong term, a repair would give up an entry that its
+    /// peers have. The log ends here, as an old copy would.
+    UnknownTerm,
+}
+
+impl Fit {
+    fn of(entry: &LogEntry, state: &ReplicaState) -> Self {
+        let last_known_term = state.terms.last().map_or(0, |start| start.term);
+        if entry.index > state.commit + 1 && entry.term > last_known_term {
+            Self::UnknownTerm
+        } else if entry.index > state.commit && entry.term < terms::at(&state.terms, entry.index) {
+            Self::Replaced
+        } else {
+            Self::Fits
+        }
+    }
 }
 
 struct Copy<'a> {
@@ -132,7 +162,12 @@ impl Copy<'_> {
             }
         }
         let stored_last = self.readable(self.from.last_index(group, generation))?;
-        let mut last = stored_last.flatten().unwrap_or(0).max(state.commit).max(state.unverified_end.saturating_sub(1));
+        // The log reaches this far even without the entries that do not fit.
+        let mut last_fitting = state.commit.max(state.unverified_end.saturating_sub(1));
+        let mut last = stored_last.flatten().unwrap_or(0).max(last_fitting);
+        let mut has_misfits = false;
+        // The only replica of a group never replaces an entry, and no peer compares its terms.
+        let mut is_alone = state.voters.len() == 1 && state.learners.is_empty();
         let (mut next, mut knows_end) = (state.terms.first().map_or(1, |start| start.index), stored_last.is_some());
         let mut part_bytes = PART_BYTES;
         while next <= last + if knows_end { 0 } else { UNREADABLE_MAX } {
@@ -156,19 +191,46 @@ impl Copy<'_> {
                 }));
             }
             next += 1;
+            let mut fit = Fit::Fits;
             for stripped in entries.unwrap_or_default() {
                 let entry = &stripped.entry;
+                next = entry.index + 1;
+                last = last.max(entry.index);
+                is_alone &= entry.index <= snapshot_index || entry.kind == EntryType::EntryNormal as u8;
+                if has_forgotten && !is_alone {
+                    fit = Fit::of(entry, &state);
+                }
+                has_misfits |= fit != Fit::Fits;
+                match fit {
+                    Fit::Fits => last_fitting = last_fitting.max(entry.index),
+                    Fit::Replaced => continue,
+                    Fit::UnknownTerm => {
+                        state.term = state.term.max(entry.term);
+                        break;
+                    }
+                }
+
                 // The write that recorded the start of a term can be among the forgotten ones.
                 if state.terms.last().is_none_or(|start| start.term < entry.term) {
                     terms::end_with(&mut state.terms, entry.index, entry.term);
                     state.term = state.term.max(entry.term);
                 }
-                (next, last) = (entry.index + 1, last.max(entry.index));
                 if (self.keeps)(group, &stripped) {
                     self.entry(group, generation, stripped, &mut appends)?;
                 }
             }
             self.to.write(&appends, false)?;
+            if fit == Fit::UnknownTerm {
+                break;
+            }
+        }
+        if has_misfits {
+            tracing::warn!(group, last = last_fitting, "entries that depend on forgotten writes are not copied");
+            self.is_complete = false;
+            // The remains of damaged entries may have been copied behind the end.
+            let behind_end = last_fitting + 1..last + 1;
+            self.to.write(&[Write::Remove { group, generation, ranges: vec![behind_end] }], false)?;
+            last = last_fitting;
         }
         if last > 0 {
             (state.unverified_start, state.unverified_end) = (1, last + 1);
@@ -177,5 +239,56 @@ impl Copy<'_> {
             (state.may_have_lost_log, state.is_salvaged) = (true, !state.removed);
         }
         self.to.write(&[Write::State { group, state }], false)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use warren_proto::transport::LogPosition;
+
+    use super::*;
+    use crate::log::memory::MemoryStore;
+
+    /// The entries that a copy has, as index and term, and the end of its log. The old store has `entries`, has committed
+    /// entry 2, and knows of the terms that begin at `starts`.
+    fn copied(voters: &[NodeId], starts: &[(u64, u64)], entries: &[(u64, u64)]) -> (Vec<(u64, u64)>, u64) {
+        let old = MemoryStore::new();
+        let terms = starts.iter().map(|&(index, term)| LogPosition { index, term }).collect();
+        let state = ReplicaState { voters: voters.to_vec(), commit: 2, terms, ..ReplicaState::default() };
+        let mut writes = vec![Write::State { group: 1, state }];
+        for &(index, term) in entries {
+            let entries = vec![LogEntry { index, term, kind: 0, data: bytes::Bytes::new() }];
+            writes.push(Write::Append { group: 1, generation: 0, entries, stored_last: 0 });
+        }
+        old.write(&writes, true).expect("memory works");
+
+        let new = MemoryStore::new();
+        copy(&old, &new, true, &|_, _| true).expect("memory works");
+        let state = new.state(1).expect("memory works").expect("the state is copied");
+        assert!(state.may_have_lost_log);
+        let entries = new.entries(1, 0, 0..u64::MAX, usize::MAX).expect("memory works");
+        (entries.iter().map(|entry| (entry.index, entry.term)).collect(), state.unverified_end - 1)
+    }
+
+    #[test]
+    fn entries_behind_a_gap_are_kept_if_their_terms_are_known() {
+        let entries = [(1, 1), (2, 1), (5, 2), (6, 2)];
+        assert_eq!(copied(&[1, 2, 3], &[(1, 1), (4, 2)], &entries), (entries.to_vec(), 6));
+
+        let after_the_commit = [(1, 1), (2, 1), (3, 2), (5, 2)];
+        assert_eq!(copied(&[1, 2, 3], &[(1, 1)], &after_the_commit), (after_the_commit.to_vec(), 5));
+    }
+
+    #[test]
+    fn a_log_ends_before_a_term_whose_start_is_forgotten_unless_it_has_no_peers() {
+        let entries = [(1, 1), (2, 1), (3, 1), (5, 2), (6, 2)];
+        assert_eq!(copied(&[1, 2, 3], &[(1, 1)], &entries), (entries[..3].to_vec(), 3));
+        assert_eq!(copied(&[1], &[(1, 1)], &entries), (entries.to_vec(), 6));
+    }
+
+    #[test]
+    fn entries_that_a_forgotten_write_has_replaced_are_left_out() {
+        let entries = [(1, 1), (2, 1), (3, 1), (4, 2), (5, 1), (6, 1)];
+        assert_eq!(copied(&[1, 2, 3], &[(1, 1), (3, 2)], &entries), (vec![(1, 1), (2, 1), (4, 2)], 4));
     }
 }

@@ -559,7 +559,8 @@ impl World {
                 Mutation::DeniesCopies
                 | Mutation::NeverGivesUp
                 | Mutation::HidesLongerLog
-                | Mutation::NeverConfirmsCopies,
+                | Mutation::NeverConfirmsCopies
+                | Mutation::ConfirmsLostLog,
                 Port::RAFT,
             ) => {
                 if let Some(payload) = mutation.spoil_answer(&envelope.payload) {

@@ -110,6 +110,8 @@ pub(crate) enum Mutation {
     StagesWithoutRoom,
     /// A replica that lacks room is never told that its peers have its entries.
     NeverConfirmsCopies,
+    /// A replica that has lost its log counts for the majority that lets another one discard its own.
+    ConfirmsLostLog,
     /// A replica discards its log without the mark of a lost log.
     DiscardsUnmarked,
     /// A hole in a log is read as an empty entry.
@@ -240,7 +242,7 @@ pub(crate) enum Mutation {
     SkipsLocally,
 }
 
-pub(crate) const ALL: [Mutation; 107] = [
+pub(crate) const ALL: [Mutation; 108] = [
     Mutation::NeverSyncs,
     Mutation::ForgetsVote,
     Mutation::ForgetsTail,
@@ -284,6 +286,7 @@ pub(crate) const ALL: [Mutation; 107] = [
     Mutation::SparesDormant,
     Mutation::StagesWithoutRoom,
     Mutation::NeverConfirmsCopies,
+    Mutation::ConfirmsLostLog,
     Mutation::DiscardsUnmarked,
     Mutation::FillsHoles,
     Mutation::KeepsLog,
@@ -395,6 +398,7 @@ impl Mutation {
             | Self::SparesDormant
             | Self::StagesWithoutRoom
             | Self::NeverConfirmsCopies
+            | Self::ConfirmsLostLog
             | Self::DiscardsUnmarked => crate::world::space::SEEDS.start,
             Self::IgnoresRunningWrite | Self::ClaimsQuickDisk | Self::FollowsSickLeader | Self::KeepsStuckClients => {
                 crate::world::sickness::SEEDS.start
@@ -579,6 +583,7 @@ impl Mutation {
             Self::DeniesCopies => answer.absent.extend(answer.entries.drain(..).map(|entry| entry.index)),
             Self::NeverGivesUp => answer.absent.clear(),
             Self::NeverConfirmsCopies => answer.log = None,
+            Self::ConfirmsLostLog => answer.log.as_mut()?.is_whole = true,
             _ => answer.log.as_mut().filter(|log| log.may_have_lost_log)?.last_index = 0,
         }
         Some([&mark[..], &message.encode_to_vec()].concat().into())

@@ -32,6 +32,8 @@
 //! - **Release 0.1.0** answers the same survey, and knows the mark and the recorded end. It does not announce a snapshot's
 //!   size, so the lack of room shows only during the transfer, and its answer does not say that it is being repaired.
 
+use std::collections::BTreeSet;
+
 use bytes::Bytes;
 use raft::eraftpb::MessageType;
 use warren_proto::transport::LogSummary;
@@ -40,6 +42,10 @@ use super::{GroupCore, codec, terms};
 use crate::NodeId;
 use crate::log::{ReplicaState, Write};
 use crate::machine::Machine;
+
+/// While a transfer goes on, only a log that is larger than the interval between snapshots is worth the replica's vote. Once
+/// the transfer is refused, one part in this many of that is. An idle queue frees its garbage at once from the same size on.
+const REFUSED_PART: u64 = 16;
 
 /// The stager's report that a snapshot does not fit beside the replica's log.
 #[derive(Clone, Debug)]
@@ -80,17 +86,20 @@ impl<M: Machine> GroupCore<M> {
             term: snapshot.term,
             generation: shortage.generation,
         };
-        // A log that is no larger than the interval between snapshots is not worth the vote, while the transfer goes on.
-        let is_large = self.machine.live_bytes() + self.uncompacted_bytes() > self.options.snapshot_log_bytes;
+        let mut worthwhile_bytes = self.options.snapshot_log_bytes;
+        if shortage.is_refused {
+            worthwhile_bytes /= REFUSED_PART;
+        }
+        let is_worthwhile = self.machine.live_bytes() + self.uncompacted_bytes() > worthwhile_bytes;
         let is_snapshot = message.get_msg_type() == MessageType::MsgSnapshot;
-        if !is_snapshot || !(is_large || shortage.is_refused) || !self.is_replaced_by(&offer) {
+        if !is_snapshot || !is_worthwhile || !self.is_replaced_by(&offer) {
             return;
         }
         if self.offer != Some(offer) {
             self.offer = Some(offer);
             self.forget_answers();
         }
-        tracing::debug!(group = self.group, down = ?self.unreachable, "the replica asks whether its peers have its entries");
+        tracing::debug!(group = self.group, "the replica asks whether its peers have its entries");
         self.peers.survey();
     }
 
@@ -152,11 +161,12 @@ impl<M: Machine> GroupCore<M> {
         let Some(leaders_log) = self.peers.log_of(offer.leader).filter(|log| has_applied(log)) else {
             return false;
         };
-        // This replica's own list of voters is older than the snapshot.
-        let voters = &leaders_log.voters;
-        let others = voters.iter().filter(|voter| **voter != self.node && !self.is_down(**voter));
+        // This replica's own list of voters is older than the snapshot. The order of a list depends on where its replica
+        // has got it from.
+        let voters = BTreeSet::from_iter(&leaders_log.voters);
+        let others = voters.iter().copied().filter(|voter| **voter != self.node && !self.is_down(**voter));
         let logs = others.filter_map(|voter| self.peers.log_of(*voter));
-        let confirmations = logs.filter(|log| has_applied(log) && log.voters == *voters).count();
+        let confirmations = logs.filter(|log| has_applied(log) && BTreeSet::from_iter(&log.voters) == voters).count();
         2 * confirmations > voters.len()
     }
 }

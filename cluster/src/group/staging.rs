@@ -11,7 +11,7 @@
 //! aborted transfer leaves no data behind: its generation is dropped by the sink, or when the node next starts. This
 //! module knows nothing of mailboxes: the caller passes a callback that delivers the event to the replica.
 //!
-//! A transfer never fills the disk. If the snapshot does not fit well above the alarm's limit, the replica is told, and may
+//! A queue's transfer never fills the disk. If the snapshot does not fit well above the alarm's limit, the replica is told, and may
 //! [discard](super::discard) its old log while the transfer goes on. At that limit the transfer waits for the store to free
 //! space. If none comes, it goes on, because the group may need this replica in order to be drained. It is refused when the
 //! store would be left without room to work.
@@ -24,6 +24,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
 
 use bytes::Bytes;
+use warren_proto::METADATA_GROUP;
 
 use super::disk_space::Admission;
 use super::{DiskSpace, Event, Shortage, codec, snapshot_index};
@@ -219,6 +220,11 @@ impl Staging {
 
     /// Returns when `bytes` more may be written, or fails if they would fill the disk.
     fn make_room(&mut self, bytes: u64) -> Result<(), BoxError> {
+        if self.group == METADATA_GROUP {
+            // Without its metadata, the node would open no other replica, and so free nothing.
+            self.written_bytes += bytes;
+            return Ok(());
+        }
         let disk_space = self.transfers.disk_space.clone();
         let remaining_bytes = self.announced_bytes.saturating_sub(self.written_bytes).max(bytes);
         // A snapshot that is no more than a peer link has on the wire is within the alarm's margin for such writes.

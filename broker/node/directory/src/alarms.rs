@@ -380,7 +380,7 @@ pub async fn share_disk(alarms: Arc<Alarms>, disk_space: Arc<DiskSpace>, give_wa
         let mut interval = INTERVAL_MAX;
         if let Some(free) = reserve.free_bytes() {
             let above_alarm = free.saturating_sub(alarms.disk_needed());
-            let usable = free.saturating_sub(reserve.working_bytes());
+            let usable = reserve.usable_bytes().unwrap_or(free);
             for group in disk_space.measured(FreeSpace { above_alarm, usable }) {
                 give_way(group);
             }

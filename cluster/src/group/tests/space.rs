@@ -145,6 +145,22 @@ fn a_log_stays_unless_the_leader_and_a_majority_without_it_answer() {
 }
 
 #[test]
+fn a_peer_that_has_lost_its_log_confirms_nothing() {
+    let (mut world, snapshot) = World::with_held_snapshot();
+    world.crash(2);
+    let state = crate::log::ReplicaState { may_have_lost_log: true, ..world.stored_state(2) };
+    world.replicas[&2].store.write(&[Write::State { group: GROUP, state }], true).expect("a healthy store");
+    world.open(2);
+    world.event(2, Event::Tick);
+    world.settle_without_snapshots();
+    world.event(1, Event::Tick);
+    world.settle_without_snapshots();
+    world.report_shortage(&snapshot.2);
+    assert!(world.core_of(2).status().applied >= world.stored_state(1).snapshot_index);
+    assert!(!world.core_of(3).must_discard_log());
+}
+
+#[test]
 fn the_answers_end_with_their_leader_and_with_the_snapshots_installation() {
     let (mut world, snapshot) = World::with_held_snapshot();
     world.report_shortage(&snapshot.2);

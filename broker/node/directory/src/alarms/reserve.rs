@@ -73,9 +73,10 @@ impl Reserve {
         Some(free_bytes(&self.data_dir)?.saturating_sub(missing))
     }
 
-    /// The free space that a snapshot must leave, so that the store goes on working and the reserve stays.
-    pub(super) fn working_bytes(&self) -> u64 {
-        (self.bytes / 2).max(WORKING_BYTES_MIN)
+    /// What a snapshot may take, so that the store goes on working, and the reserve stays if it exists.
+    pub(super) fn usable_bytes(&self) -> Option<u64> {
+        let working_bytes = (self.bytes / 2).max(WORKING_BYTES_MIN);
+        Some(free_bytes(&self.data_dir)?.saturating_sub(working_bytes))
     }
 
     /// Deletes the reserve if almost no space is left, or makes it again.

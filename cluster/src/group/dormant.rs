@@ -200,6 +200,8 @@ impl<M: Machine> GroupCore<M> {
         let matched = |member: &NodeId| raft.prs().get(*member).map_or(0, |progress| progress.matched);
         let is_level = |member: &NodeId| match self.leader() {
             _ if *member == self.node => true,
+            // A leader does not wait until a sick follower knows the commit index.
+            _ if leads && self.is_sick(*member) => false,
             _ if leads => self.has_caught_up(*member) && matched(member) == self.applied,
             Some(leader) => !self.is_down(*member) && (*member == leader || self.level_index >= self.applied),
             None => false,

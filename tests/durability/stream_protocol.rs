@@ -15,7 +15,11 @@ const FIRST: At = At::First(true);
 const NAMES_MAX: u64 = 100_000;
 
 fn start() -> Cluster {
-    let mut cluster = Cluster::prepare(&[]);
+    start_with(&[])
+}
+
+fn start_with(options: &[(&str, &str)]) -> Cluster {
+    let mut cluster = Cluster::prepare(options);
     (0..NODES)
         .for_each(|node| cluster.configure(node, "stream", &format!("listen = [{:?}]", cluster.stream_address(node))));
     (0..NODES).for_each(|node| spawn(&mut cluster, node));
@@ -83,6 +87,42 @@ fn a_long_stream_has_each_message_once_although_its_leader_is_killed() {
     assert_eq!(publisher.query(key::QUERY_OFFSET, "reader", STREAM), half);
     publisher.publish(count - 1_000..count + 1);
     assert_eq!(reader(&cluster, 1, At::Offset(half)).read(half..count + 1), count + 1);
+    cluster.finish();
+}
+
+#[test]
+fn a_named_producer_ends_instead_of_getting_errors_for_single_ids() {
+    let mut cluster =
+        start_with(&[("WARREN_AMQP_PUBLISH_TIMEOUT_MS", "2000"), ("WARREN_AMQP_MESSAGE_SIZE_MAX", "1024")]);
+    let mut named = producer(&cluster, 0);
+    named.publish(0..10);
+    let mut nameless = connect(&cluster, 0);
+    cluster.await_healthy();
+    nameless.create("other");
+    nameless.declare_publisher("", "other");
+
+    cluster.freeze(1);
+    cluster.freeze(2);
+    named.send(10..20);
+    nameless.send(0..1);
+    assert_eq!(named.receive(), Some(Incoming::MetadataUpdate(STREAM.to_owned())));
+    assert_eq!(nameless.receive(), Some(Incoming::Outcomes(0, vec![(0, Code::NotAvailable as u16)])));
+    // These were on their way when the publisher ended.
+    named.send(20..30);
+    cluster.thaw(1);
+    cluster.thaw(2);
+    cluster.await_healthy();
+    named.declare_publisher("producer", STREAM);
+    assert!(named.query(key::QUERY_SEQUENCE, "producer", STREAM) < 20);
+    named.publish(10..30);
+
+    // Nothing is stored behind a message that is too large.
+    client::publish(&mut named.out, 0, [(30, client::entry(&[0; 2_000]))]);
+    named.send(31..32);
+    let answer = named.receive();
+    assert!(matches!(&answer, Some(Incoming::Close(_, reason)) if reason.contains("id 30")), "{answer:?}");
+    producer(&cluster, 1).publish(30..32);
+    assert_eq!(reader(&cluster, 2, FIRST).read(0..32), 32);
     cluster.finish();
 }
 

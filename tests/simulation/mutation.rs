@@ -18,6 +18,8 @@ use warren_proto::record::{
 use warren_proto::transport::{RepairMessage, repair_message};
 use warren_replicas::queue::transient::TransientQueue;
 use warren_replicas::replicas::exchange::Update;
+use warren_stream::client::Incoming;
+use warren_stream::codec::{self as stream, Writer, key};
 
 use crate::boxes::Letter;
 
@@ -236,6 +238,8 @@ pub(crate) enum Mutation {
     CommitsAbort,
     /// A stream does not know a producer by its name.
     ForgetsProducer,
+    /// A node answers the oldest publish of a named producer with an error when that has timed out.
+    FailsSingleIds,
     /// A group activates its next member before the last one has stepped down.
     SkipsStepDown,
     /// A stream's follower begins one message too far, and says that it has left out nothing.
@@ -349,9 +353,41 @@ pub(crate) const ALL: [Mutation; 108] = [
     Mutation::AnswersCommitAtOnce,
     Mutation::CommitsAbort,
     Mutation::ForgetsProducer,
+    Mutation::FailsSingleIds,
     Mutation::SkipsStepDown,
     Mutation::SkipsLocally,
 ];
+
+/// What [`Mutation::FailsSingleIds`] remembers of a connection of the stream protocol.
+#[derive(Default)]
+pub(crate) struct SingleFailures {
+    highest_confirmed: Option<u64>,
+}
+
+impl SingleFailures {
+    /// Replaces the end of a publisher, in the output of a turn, with an error for its oldest unconfirmed id.
+    pub(crate) fn spoil(&mut self, output: &mut BytesMut) {
+        let mut frames = output.clone();
+        loop {
+            let start = output.len() - frames.len();
+            match (Incoming::take(&mut frames).expect("the frames are valid"), self.highest_confirmed) {
+                (None, _) => return,
+                (Some(Incoming::Outcomes(_, outcomes)), highest) => {
+                    self.highest_confirmed = outcomes.iter().map(|(id, _)| *id).max().max(highest);
+                }
+                (Some(Incoming::MetadataUpdate(_)), Some(highest)) => {
+                    output.truncate(start);
+                    // A producer skips at most one id.
+                    let ids = [highest + 1, highest + 2];
+                    let code = stream::Code::NotAvailable as u16;
+                    Writer::new(output, key::PUBLISH_ERROR, 1).u8(0).list(ids, |frame, id| frame.u64(id).u16(code));
+                    return;
+                }
+                (Some(_), _) => {}
+            }
+        }
+    }
+}
 
 /// A queue's declaration with another value of an argument that it has.
 fn with_argument(method: &Method, name: &str, value: Value) -> Option<Method> {
@@ -416,6 +452,7 @@ impl Mutation {
             | Self::KeepsRetainFlag => crate::devices::FIRST_SEED,
             Self::AnswersCommitAtOnce => crate::client::stomp::FIRST_SEED + 8,
             Self::CommitsAbort => crate::client::stomp::FIRST_SEED,
+            Self::FailsSingleIds => crate::client::stream::FIRST_SEED,
             Self::ForgetsProducer | Self::SkipsStepDown | Self::SkipsLocally => crate::client::stream::FIRST_SEED,
             _ => 1,
         }

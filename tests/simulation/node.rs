@@ -50,7 +50,7 @@ use super::boxes::{Boxes, Letter, Target};
 use super::client::Speaks;
 use super::disk::{Disk, Store};
 use super::logins::{Backends, WALL_MS};
-use super::mutation::Mutation;
+use super::mutation::{Mutation, SingleFailures};
 use super::options::Options;
 use super::random::Random;
 use super::wire::Net;
@@ -147,6 +147,8 @@ pub(crate) struct Session {
     begun_us: u64,
     /// Unless its client is a local user.
     backends: Option<Backends>,
+    /// Set if the connection has that injected bug.
+    single_failures: Option<SingleFailures>,
 }
 
 /// The output of one turn of a session.
@@ -667,6 +669,12 @@ impl NodeProcess {
             Speaks::Stream => warren_stream::OFFER,
         };
         self.open_session(key, Some(client), offer.start, now_us);
+        if speaks == Speaks::Stream
+            && self.mutation == Some(Mutation::FailsSingleIds)
+            && let Some(session) = self.sessions.get_mut(&key)
+        {
+            session.single_failures = Some(SingleFailures::default());
+        }
     }
 
     /// Acts as the owner of an internal session, unless that has ended. A turn must follow if anything has changed.
@@ -718,6 +726,7 @@ impl NodeProcess {
             timer_us: None,
             begun_us: now_us,
             backends,
+            single_failures: None,
         };
         self.sessions.insert(key, session);
     }
@@ -787,6 +796,9 @@ impl NodeProcess {
             for group in gone {
                 session.core.act(|session| session.on_event(SessionEvent::QueueGone { group }));
             }
+        }
+        if let Some(bug) = &mut session.single_failures {
+            bug.spoil(&mut turned.output);
         }
         turned.hung_up = session.core.session().phase() == Phase::Lost;
         turned.over = session.core.session().is_over();

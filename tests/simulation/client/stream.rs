@@ -1,11 +1,12 @@
 //! Clients that speak the stream protocol, on the stream that the other clients use too.
 //!
-//! - A producer has a name. It sends again what is not confirmed, and at times what is, in other frames than before.
+//! - A producer has a name. It sends again what is not confirmed, and at times what is, in other frames than before. What
+//!   has had an error it sends last, as an application does whose library has reported a failure.
 //! - A reader has little credit. It stores its position, and asks for it on the same connection and on the next.
 //! - The members of one group leave and join all the time. The stream is a super stream's second partition if they are the first to
 //!   declare it, so that the active one has to step down for others.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 
 use bytes::Bytes;
 use warren_model::amqp10::sections::Sections;
@@ -35,6 +36,8 @@ type SentEntry = (u64, Vec<(MessageId, usize)>, bool);
 pub(super) struct Lasting {
     /// A producer's latest entries.
     entries: VecDeque<SentEntry>,
+    /// The publishing ids that have had an error, and no confirm since.
+    failed: BTreeSet<u64>,
     /// The name under which a reader has last found its stored offset, and that offset.
     verified: Option<(String, u64)>,
     /// Whether a producer has had a confirm since the faults ended.
@@ -90,7 +93,7 @@ impl Client {
                     Ok(true)
                 }
                 Incoming::CreditRefused(..) if self.purpose == Purpose::Member => Ok(true),
-                // The stream ends the consumers of a node that is cut off.
+                // A node that is cut off loses its consumers, and ends its named publishers.
                 Incoming::MetadataUpdate(_) => Ok(false),
                 other => Err(format!("the broker sent {other:?} unasked")),
             };
@@ -234,7 +237,12 @@ impl Client {
 
     /// Returns whether all are confirmed.
     fn on_outcomes(&mut self, outcomes: &[(u64, u16)], checker: &mut Checker) -> bool {
-        for (id, _) in outcomes.iter().take_while(|(_, code)| *code == Code::Ok as u16) {
+        for (id, code) in outcomes {
+            if *code != Code::Ok as u16 {
+                self.lasting.failed.insert(*id);
+                continue;
+            }
+            self.lasting.failed.remove(id);
             let entry = self.lasting.entries.iter_mut().find(|(own, ..)| own == id);
             if let Some((_, messages, is_confirmed @ false)) = entry {
                 (*is_confirmed, self.lasting.has_progressed) = (true, self.draining);
@@ -260,7 +268,9 @@ impl Client {
             let mut entries = Vec::from_iter(messages.iter().map(|(id, len)| client::entry(&body(*id, *len))));
             (*id, if entries.len() > 1 { client::sub_entry(&entries) } else { entries.remove(0) })
         });
-        for frame in Vec::from_iter(entries).chunks(8) {
+        let mut entries = Vec::from_iter(entries);
+        entries.sort_by_key(|(id, _)| self.lasting.failed.contains(id));
+        for frame in entries.chunks(8) {
             client::publish(&mut self.out, 0, frame.iter().map(|(id, entry)| (*id, entry)));
         }
     }

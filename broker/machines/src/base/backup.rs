@@ -12,6 +12,7 @@ use bytes::Bytes;
 use warren_proto::backup::{Message as Copied, Part};
 use warren_proto::queue::{ChangeBackup, Restore, change_backup::Change};
 use warren_proto::record::Origin;
+use warren_proto::version;
 
 use super::{AnyMachine, Arrival, Base, DeadLetter, LogRef, MessageMachine, Modified, Reason, Route, Rules};
 use crate::backup::{BACKUPS_MAX, BackupState, Position};
@@ -207,7 +208,9 @@ fn release_backup(machine: &mut impl MessageMachine, backup: u64) {
 /// Adds a message from a backup, once. Returns false if the machine refuses it.
 #[cold]
 pub(crate) fn restore_message(machine: &mut impl Rules, message: &Arrival<'_>, state: &Restore) -> bool {
-    let origin = Origin { group: state.source, id: state.number, floor: state.number };
+    // A floor would cover an earlier message that was refused, and a resumed restore would then take that for stored.
+    let floor = if machine.base().stamp().version >= version::EXACT_RESTORES { 0 } else { state.number };
+    let origin = Origin { group: state.source, id: state.number, floor };
     if machine.base().received_origins.contains(&origin) {
         return true;
     }

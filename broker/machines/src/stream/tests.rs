@@ -543,3 +543,30 @@ fn an_unlimited_age_has_no_deadline() {
     assert_eq!(machine.stream.len(), 2);
     assert_eq!(machine.next_deadline(), None);
 }
+
+#[test]
+fn a_resumed_restore_does_not_take_a_refused_message_for_stored() {
+    let mut payload = bytes::BytesMut::new();
+    Publish { body: &[Bytes::from_static(b"body")], ..Publish::default() }.encode(&mut payload);
+    let mut machine = StreamMachine::new(Config::default());
+    // A session restores the messages with these numbers and offsets. Returns the positions of the refused ones, from 1.
+    let mut restore = |id: u64, messages: &[(u64, u64)]| {
+        let mut batch = BatchWriter::new(session(id), 1);
+        for &(number, offset) in messages {
+            let state = Restore { source: 7, number, offset, ..Restore::default() };
+            batch.push(&Command::Restore { offset: 0, payload: &payload, state });
+        }
+        let meta = Meta { index: id, term: 1, time_ms: 1_000, version: version::EXACT_RESTORES };
+        let mut effects = Vec::new();
+        warren_proto::machine::Machine::apply(&mut machine, &meta, &batch.finish(), &mut effects);
+        let refused = effects.iter().filter_map(|effect| match effect {
+            Effect::Refused { range, .. } => Some(range.numbers()),
+            _ => None,
+        });
+        Vec::from_iter(refused.flatten())
+    };
+    // The second message cannot keep its offset, but the third one can.
+    let messages = [(1, 0), (2, 0), (3, 1)];
+    assert_eq!(restore(1, &messages), [2]);
+    assert_eq!(restore(2, &messages), [2]);
+}

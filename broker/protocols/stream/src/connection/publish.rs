@@ -1,8 +1,12 @@
 //! Publishers. Their entries go to the stream in bundles, and a bundle's confirm becomes that of all its publishing ids.
 //!
 //! A bundle has the entries of one publisher that arrive together, whatever their frames.
+//!
+//! A publisher with a name never gets a PublishError. The stream remembers only a name's highest id, so an id that has
+//! failed would be confirmed as a duplicate once a later one is stored. Instead the publisher ends, and its unconfirmed ids
+//! get no answer. Its client then declares it again, and repeats them in order.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use warren_machines::client::BATCH_BYTES_MAX;
@@ -25,6 +29,8 @@ const UNCONFIRMED_BYTES: usize = 128;
 #[derive(Default)]
 pub(super) struct Publishers {
     by_id: BTreeMap<u8, Publisher>,
+    /// The ids that the client has last declared with a name, even if their publishers were refused or have ended since.
+    named_ids: BTreeSet<u8>,
     /// The number of publishers that were ever declared.
     declared: u64,
     open: Option<Bundle>,
@@ -39,6 +45,8 @@ struct Publisher {
     /// Tells it apart from others that have had its id.
     number: u64,
     listed: ListedPublisher,
+    /// The publisher has a name, and one of its bundles has failed. It gets no further confirms, and is about to end.
+    has_failed: bool,
 }
 
 struct Bundle {
@@ -89,7 +97,15 @@ impl Publishers {
 
 impl Connection {
     pub(super) fn declare_publisher(&mut self, asked: Asked, id: u8, name: &str, stream: &str) -> Result<(), Stop> {
-        let (stream, publishers) = (self.stream(Access::Write, stream)?, &mut self.publishers);
+        if !self.publishers.by_id.contains_key(&id) {
+            if name.is_empty() {
+                self.publishers.named_ids.remove(&id);
+            } else {
+                self.publishers.named_ids.insert(id);
+            }
+        }
+        let stream = self.stream(Access::Write, stream)?;
+        let publishers = &mut self.publishers;
         let has_name = |other: &Publisher| other.stream.group == stream.group && other.listed.reference == name;
         let is_taken =
             publishers.by_id.contains_key(&id) || (!name.is_empty() && publishers.by_id.values().any(has_name));
@@ -106,7 +122,7 @@ impl Connection {
             stream: stream.name.to_string(),
             ..Default::default()
         };
-        publishers.by_id.insert(id, Publisher { stream, number: publishers.declared, listed });
+        publishers.by_id.insert(id, Publisher { stream, number: publishers.declared, listed, has_failed: false });
         Ok(())
     }
 
@@ -118,6 +134,7 @@ impl Connection {
     }
 
     pub(super) fn delete_publisher(&mut self, asked: Asked, id: u8) -> Result<(), Stop> {
+        self.publishers.named_ids.remove(&id);
         self.publishers.by_id.remove(&id).ok_or(Code::NoPublisher)?;
         self.respond_with(asked, Code::Ok);
         Ok(())
@@ -135,7 +152,9 @@ impl Connection {
             return Err(Stop::Later);
         }
         let Some(publisher) = self.publishers.by_id.get(&id) else {
-            self.send_outcomes(id, entries.map(|(id, _)| id), Code::NoPublisher);
+            if !self.publishers.named_ids.contains(&id) {
+                self.send_outcomes(id, entries.map(|(id, _)| id), Code::NoPublisher);
+            }
             return Ok(());
         };
         let (owner, is_named) = ((id, publisher.number), !publisher.listed.reference.is_empty());
@@ -144,7 +163,9 @@ impl Connection {
             self.send_bundle();
             match self.session.check(Need::Queue(Access::Write, &stream.name)).map_err(Stop::from) {
                 Err(Stop::Refused(code)) => {
-                    self.send_outcomes(id, entries.map(|(id, _)| id), code);
+                    if !is_named {
+                        self.send_outcomes(id, entries.map(|(id, _)| id), code);
+                    }
                     self.leave_stream(stream.group);
                     return Ok(());
                 }
@@ -158,6 +179,11 @@ impl Connection {
             let too_large =
                 (entry.encoded.len() as u64 - 4 > size_max).then_some("a message is larger than amqp.message_size_max");
             if let Some(reason) = too_large.or_else(|| entry.check(plain_max).err()) {
+                if is_named {
+                    // If only the publisher ended, its client would repeat the same message for ever.
+                    self.fail(Code::PreconditionFailed, &format!("the publishing id {publishing_id}: {reason}"));
+                    break;
+                }
                 tracing::debug!(peer = %self.session.endpoints().peer, reason, "the rest of a Publish frame is refused");
                 let rest = [publishing_id].into_iter().chain(entries.map(|(id, _)| id));
                 self.send_outcomes(id, rest, Code::PreconditionFailed);
@@ -209,9 +235,10 @@ impl Connection {
         publishers.unconfirmed.insert(publishers.sequence, sent);
     }
 
-    /// Tells the publishers of the bundles whose outcome is known.
+    /// Tells the publishers of the bundles whose outcome is known, and ends those with a name whose bundles have failed.
     pub(super) fn confirm(&mut self) {
         let mut confirms = Vec::new();
+        let mut failed_streams = BTreeSet::new();
         self.session.take_confirms(self.channel, &mut confirms);
         for confirm in confirms {
             let (numbers, code) = match confirm {
@@ -223,11 +250,21 @@ impl Connection {
             for (_, sent) in Vec::from_iter(self.publishers.unconfirmed.extract_if(numbers, |_, _| true)) {
                 self.publishers.unconfirmed_bytes -= sent.bytes();
                 let (id, number) = sent.publisher;
-                if self.publishers.by_id.get(&id).is_some_and(|publisher| publisher.number == number) {
-                    let ids = sent.ids.iter().flat_map(|range| (0..range.len).map(|nth| range.first + u64::from(nth)));
-                    self.send_outcomes(id, ids, code);
+                let Some(publisher) = self.publishers.by_id.get_mut(&id) else { continue };
+                if publisher.number != number || publisher.has_failed {
+                    continue;
                 }
+                if code != Code::Ok && !publisher.listed.reference.is_empty() {
+                    publisher.has_failed = true;
+                    failed_streams.insert(publisher.stream.group);
+                    continue;
+                }
+                let ids = sent.ids.iter().flat_map(|range| (0..range.len).map(|nth| range.first + u64::from(nth)));
+                self.send_outcomes(id, ids, code);
             }
+        }
+        for group in failed_streams {
+            self.leave_stream(group);
         }
     }
 

@@ -74,6 +74,19 @@ pub fn write(data_dir: &Path, joined: &Joined) -> anyhow::Result<()> {
     data_dir::store_json(&data_dir.join(JOINED), joined)
 }
 
+/// Stores the cluster's answer to a join request that has named the id `asked_id`. The cluster may have chosen a higher one.
+pub fn accept(data_dir: &Path, asked_id: u64, answer: JoinedRow) -> anyhow::Result<Joined> {
+    let data_dir_id = asked_id.max(answer.data_dir_id);
+    let incarnation = data_dir.join(INCARNATION);
+    if data_dir::stored_number(&incarnation)? < data_dir_id {
+        data_dir::store_number(&incarnation, data_dir_id)?;
+    }
+    data_dir::store_number(&data_dir.join(DIRECTORY), data_dir_id)?;
+    let joined = Joined { data_dir_id, begun: false, answer };
+    write(data_dir, &joined)?;
+    Ok(joined)
+}
+
 /// Checks that the data directory holds no node's data. Returns its id, assigning one if necessary.
 pub fn assign_data_dir_id(data_dir: &Path) -> anyhow::Result<u64> {
     std::fs::create_dir_all(data_dir).with_context(|| format!("{} cannot be made", data_dir.display()))?;
@@ -119,9 +132,7 @@ pub async fn at_start(config: &Config, tls: Option<&Credentials>) -> anyhow::Res
             match ask(config, &seed.address.to_string(), tls.cloned(), &request).await {
                 Ok(answer) => {
                     tracing::info!(by = seed.name, "the node has joined its cluster");
-                    let joined = Joined { data_dir_id, begun: false, answer };
-                    write(data_dir, &joined)?;
-                    return Ok(Some(joined));
+                    return accept(data_dir, data_dir_id, answer).map(Some);
                 }
                 Err(error) if error.is_retryable() || (discovers && !config.cluster.join) => {
                     if error.text != *said {

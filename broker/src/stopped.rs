@@ -12,10 +12,10 @@ use warren_cluster::transport::AdminAnswer;
 use warren_config::Config;
 use warren_directory::reset;
 use warren_directory::stage::Stage;
-use warren_host::data_dir::{DIRECTORY, INCARNATION, next_incarnation, store_number};
+use warren_host::data_dir::{INCARNATION, next_incarnation};
 use warren_machines::metadata::{GROUP, MetadataMachine};
 
-use crate::joining::{self, Joined};
+use crate::joining;
 use crate::process::terminated;
 use crate::recovery::OpenReplicas;
 
@@ -144,9 +144,7 @@ impl StoppedNode {
         let answer = joining::ask(&self.config, address, self.tls.clone(), &request).await;
         let answer = answer.map_err(|error| anyhow::anyhow!("{}", error.text))?;
         reset::empty(data_dir)?;
-        store_number(&data_dir.join(DIRECTORY), data_dir_id)?;
-        let joined = Joined { data_dir_id, begun: false, answer };
-        joining::write(data_dir, &joined)
+        joining::accept(data_dir, data_dir_id, answer).map(drop)
     }
 }
 

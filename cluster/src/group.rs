@@ -19,6 +19,7 @@ use std::time::Duration;
 
 use bytes::{Buf, BufMut, Bytes};
 use clock::Clock;
+pub use clock::{ClockOffset, SharedClockOffset};
 use codec::EntryId;
 pub use codec::{is_routine, proposals};
 pub use discard::Shortage;
@@ -127,7 +128,7 @@ pub struct GroupCore<M: Machine> {
     applied: u64,
     /// The latest entry timestamp that this replica has proposed or applied.
     last_time_ms: u64,
-    /// The source of entry timestamps: it follows this node's clock, but never goes back (see `group/clock.rs`).
+    /// The source of entry timestamps: it follows the nodes' agreed time, but never goes back (see `group/clock.rs`).
     /// `None` unless this replica is the leader and has read the time since it was elected.
     clock: Option<Clock>,
     /// The highest format version that the machine's state reflects.
@@ -391,10 +392,24 @@ impl<M: Machine> GroupCore<M> {
         self.clock(now_ms).local_time_ms(time_ms)
     }
 
+    /// How far the group's time is behind the time that the nodes agree on; `None` while they agree on none. The machine's
+    /// [stamp](Machine::stamp) must have this for each entry, or the next leader makes the group's time jump.
+    pub fn clock_lag_ms(&mut self, now_ms: u64) -> Option<u64> {
+        self.clock(now_ms).lag_ms(self.options.clock_offset.get())
+    }
+
+    /// Lets the group's time jump to the agreed time. Nothing may depend on it, in the machine or on its way there.
+    pub fn end_clock_lag(&mut self) {
+        assert_eq!(self.in_flight(), 0, "an entry that is not applied may set a deadline");
+        let offset = self.options.clock_offset.get();
+        self.clock = self.clock.map(|clock| clock.end_lag(offset));
+    }
+
     /// The group's clock. It starts when a leader first reads it.
     fn clock(&mut self, now_ms: u64) -> Clock {
-        let clock = self.clock.unwrap_or_else(|| Clock::new(now_ms, self.last_time_ms));
-        let clock = clock.at(now_ms);
+        let offset = self.options.clock_offset.get();
+        let start = || Clock::start(now_ms, offset, self.last_time_ms, self.machine.stamp().lag_ms);
+        let clock = self.clock.unwrap_or_else(start).at(now_ms, offset);
         if self.role == Role::Leader {
             self.clock = Some(clock);
         }

@@ -13,7 +13,7 @@ pub struct Meta {
     pub index: u64,
     /// The term in which the entry was proposed.
     pub term: u64,
-    /// The proposing leader's wall clock, in milliseconds since 1970; never less than that of an earlier entry.
+    /// The group's time on the proposing leader, in milliseconds since 1970; never less than that of an earlier entry.
     pub time_ms: u64,
     /// The format version, which selects the behaviour of every replica from this entry on.
     pub version: u16,
@@ -26,11 +26,13 @@ pub struct Stamp {
     pub version: u16,
     /// The timestamp of the last entry.
     pub time_ms: u64,
+    /// How far that timestamp is behind the time that the nodes agree on. `None` if they did not agree on any.
+    pub lag_ms: Option<u64>,
 }
 
 impl Default for Stamp {
     fn default() -> Self {
-        Self { version: version::FIRST, time_ms: 0 }
+        Self { version: version::FIRST, time_ms: 0, lag_ms: Some(0) }
     }
 }
 

@@ -134,6 +134,7 @@ const KIND_CHANGE_BACKUP: u8 = 30;
 const KIND_PARTS_LOST: u8 = 31;
 const KIND_ROOM: u8 = 33;
 const KIND_APPEND: u8 = 34;
+const KIND_CLOCK_LAG: u8 = 35;
 
 /// How a consumer's session settles messages that were delivered to it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -519,6 +520,8 @@ pub enum Command<'a> {
         /// The last incarnation of the node whose sessions count as unreachable.
         incarnation: u64,
     },
+    /// Records how far the timestamps of this entry and the following ones lag (system command).
+    ClockLag(queue::ClockLag),
     /// Advances the queue's time to the entry's timestamp, so that due timers fire, such as message expiry (system
     /// command).
     Tick,
@@ -752,6 +755,7 @@ impl<'a> Commands<'a> {
                 let down = queue::NodeDown::decode(payload).map_err(invalid("node down"))?;
                 Command::NodeDown { node: down.node, incarnation: down.incarnation }
             }
+            KIND_CLOCK_LAG => Command::ClockLag(queue::ClockLag::decode(payload).map_err(invalid("clock lag"))?),
             KIND_NODE_UNREACHABLE => {
                 let unreachable = queue::NodeUnreachable::decode(payload).map_err(invalid("node unreachable"))?;
                 Command::NodeUnreachable { node: unreachable.node, incarnation: unreachable.incarnation }

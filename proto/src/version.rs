@@ -17,6 +17,8 @@ pub const STREAM_PROTOCOL: u16 = 2;
 pub const REPLAYED_DUPLICATES: u16 = 2;
 /// A queue remembers each message that a restore has stored in it, and not only the highest number.
 pub const EXACT_RESTORES: u16 = 2;
+/// A queue's log says how far its time lags behind the time that the nodes agree on.
+pub const CLOCK_LAG: u16 = 2;
 /// The newest version that this build supports. A new cluster begins with it.
 pub const LATEST: u16 = MESSAGE_GROUPS;
 /// For tests of rolling upgrades: a node that supports this version stands in for the next build. It applies such

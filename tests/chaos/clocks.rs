@@ -7,6 +7,7 @@ use std::fs::File;
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::time::SystemTime;
 
 use warren_tests::amqp::fallible::{Connection, Event};
 use warren_tests::amqp::wire::Properties;
@@ -171,6 +172,116 @@ fn a_node_that_starts_with_a_wrong_clock_hands_its_queues_over_and_expires_nothi
     assert_eq!(row["messages"], 2, "{row}");
     connection.close(PATIENCE).expect("a whole cluster serves");
     cluster.finish();
+}
+
+#[test]
+fn nothing_expires_early_while_clocks_disagree_or_when_they_agree_again() {
+    let (mut cluster, clocks) = cluster();
+    // Each outage seems to last three hours, because all clocks are set forward.
+    for (round, wrong_s) in (1..).zip([2 * HOUR, -2 * HOUR, to_1970_s() - 9 * HOUR]) {
+        let real_s = round * 3 * HOUR;
+        let (old, new) = (format!("clocks.old.{round}"), format!("clocks.new.{round}"));
+        declare(&cluster, &[(&old, "quorum")]);
+        publish_for(&cluster, 1, &old, 4 * HOUR);
+        cluster.kill_all(&[0, 1, 2]);
+        for (node, offset_s) in [(0, real_s + wrong_s), (1, real_s), (2, real_s)] {
+            clocks.set(node, offset_s);
+        }
+        clocks.spawn(&mut cluster, 0);
+        clocks.spawn(&mut cluster, 1);
+        cluster.await_ready(0);
+        cluster.await_ready(1);
+
+        let mut connection = Connection::open(&cluster.address(0), PATIENCE).expect("a majority serves");
+        connection.declare(&new, "quorum", PATIENCE).expect("a majority serves");
+        connection.close(PATIENCE).expect("a majority serves");
+        for leader in [1, 0] {
+            for queue in [&old, &new] {
+                cluster.lead(1, queue, leader);
+                publish_for(&cluster, leader, queue, HOUR);
+            }
+        }
+        expires_without_a_third_node(&cluster, &format!("clocks.brief.{round}"));
+
+        clocks.spawn(&mut cluster, 2);
+        cluster.await_healthy();
+        for (queue, messages) in [(&old, 4), (&new, 3)] {
+            cluster.lead(2, queue, 2);
+            publish_for(&cluster, 2, queue, HOUR);
+            let mut connection = Connection::open(&cluster.address(2), PATIENCE).expect("a whole cluster serves");
+            let counted = connection.declare(queue, "quorum", PATIENCE).expect("a whole cluster serves");
+            assert_eq!(counted.messages, messages, "{queue}, with a clock that is {wrong_s} s off");
+            connection.close(PATIENCE).expect("a whole cluster serves");
+        }
+    }
+    cluster.finish();
+}
+
+#[test]
+fn a_wrong_clock_locks_no_node_out() {
+    let (mut cluster, clocks) = cluster();
+    let restart = |cluster: &mut Cluster, offset_s: i64| {
+        clocks.set(2, offset_s);
+        clocks.spawn(cluster, 2);
+        cluster.await_healthy();
+    };
+    let lose_disk = |cluster: &Cluster| std::fs::remove_dir_all(cluster.data(2)).expect("it is there");
+    cluster.kill(2);
+    restart(&mut cluster, 2 * HOUR);
+
+    // The other nodes have met the incarnation from two hours ahead.
+    cluster.kill(2);
+    lose_disk(&cluster);
+    restart(&mut cluster, 0);
+
+    // Only the metadata know it.
+    cluster.kill_all(&[0, 1, 2]);
+    lose_disk(&cluster);
+    clocks.spawn(&mut cluster, 0);
+    clocks.spawn(&mut cluster, 1);
+    restart(&mut cluster, to_1970_s());
+
+    // The cluster refuses the data directories of a forgotten node up to that incarnation.
+    cluster.kill(2);
+    await_some("it can be forgotten", PATIENCE, || cluster.ctl_within(0, 40, &["forget_cluster_node", &name(2)]));
+    lose_disk(&cluster);
+    cluster.configure(2, "cluster", "join = true");
+    clocks.set(2, -2 * HOUR);
+    clocks.spawn(&mut cluster, 2);
+    cluster.await_ready(2);
+    cluster.finish();
+}
+
+/// The offset that sets a clock to the first seconds of 1970.
+fn to_1970_s() -> i64 {
+    let now = SystemTime::UNIX_EPOCH.elapsed().expect("the test's own clock is right");
+    -now.as_secs().cast_signed()
+}
+
+/// Publishes a message with a time to live through `node`, and waits for its confirm.
+#[track_caller]
+fn publish_for(cluster: &Cluster, node: usize, queue: &str, ttl_s: i64) {
+    let mut connection = Connection::open(&cluster.address(node), PATIENCE).expect("a majority serves");
+    connection.confirm(PATIENCE).expect("a channel takes confirm.select");
+    let expiration = (1_000 * ttl_s).to_string();
+    let properties = Properties { expiration: Some(expiration.as_str().into()), ..Properties::persistent() };
+    connection.publish_to("", queue, &properties, b"keep").expect("a majority serves");
+    let event = connection.next(PATIENCE).expect("a majority serves");
+    assert!(matches!(event, Some(Event::Confirmed(_))), "{event:?}");
+    connection.close(PATIENCE).expect("a majority serves");
+}
+
+/// Checks that the time of a new queue advances on the first node.
+#[track_caller]
+fn expires_without_a_third_node(cluster: &Cluster, queue: &str) {
+    let mut connection = Connection::open(&cluster.address(0), PATIENCE).expect("a majority serves");
+    connection.declare(queue, "quorum", PATIENCE).expect("a majority serves");
+    publish_for(cluster, 0, queue, 1);
+    await_some("the message has expired", PATIENCE, || {
+        let counted = connection.declare(queue, "quorum", PATIENCE).expect("a majority serves");
+        if counted.messages == 0 { Ok(()) } else { Err(format!("{counted:?}")) }
+    });
+    connection.close(PATIENCE).expect("a majority serves");
 }
 
 /// Checks that a message expires under this leader, although the previous leader timestamped it with a different clock.

@@ -233,6 +233,16 @@ fn random_seeds_with_sick_disks_violate_no_invariant() {
 
 /// Runs a tenth as many seeds, or for a tenth of the time.
 #[test]
+fn random_seeds_with_wrong_clocks_violate_no_invariant() {
+    let (first, count, limit) = wanted_seeds();
+    let (done, violations, sum) = seeds(Scenario::FIRST_CLOCKS_SEED + first, count.div_ceil(10), limit / 10);
+    println!("with wrong clocks: {done} runs, {} confirms, {} crashes", sum.confirmed, sum.crashes);
+    assert!(violations.is_empty(), "{violations:?}");
+    assert!(sum.confirmed > 0 && sum.delivered > 0, "nothing happened");
+}
+
+/// Runs a tenth as many seeds, or for a tenth of the time.
+#[test]
 fn random_seeds_with_login_backends_violate_no_invariant() {
     let (first, count, limit) = wanted_seeds();
     let (done, violations, sum) = seeds(logins::FIRST_SEED + first, count.div_ceil(10), limit / 10);

@@ -226,6 +226,8 @@ pub(crate) enum Mutation {
     NeverDefersAcks,
     /// A leader's request to follow its clients has no effect.
     NeverFollows,
+    /// A node takes its own clock for the agreed time until a majority has another.
+    TrustsOwnClock,
     /// A message group in strict order lets a second message go.
     ReleasesSuccessor,
     /// A queue forgets de-duplication keys before their time.
@@ -246,7 +248,7 @@ pub(crate) enum Mutation {
     SkipsLocally,
 }
 
-pub(crate) const ALL: [Mutation; 108] = [
+pub(crate) const ALL: [Mutation; 110] = [
     Mutation::NeverSyncs,
     Mutation::ForgetsVote,
     Mutation::ForgetsTail,
@@ -347,6 +349,7 @@ pub(crate) const ALL: [Mutation; 108] = [
     Mutation::ForgetsDeferred,
     Mutation::NeverDefersAcks,
     Mutation::NeverFollows,
+    Mutation::TrustsOwnClock,
     Mutation::ReleasesSuccessor,
     Mutation::ForgetsKeys,
     Mutation::ConfusesKeys,
@@ -452,7 +455,8 @@ impl Mutation {
             | Self::KeepsRetainFlag => crate::devices::FIRST_SEED,
             Self::AnswersCommitAtOnce => crate::client::stomp::FIRST_SEED + 8,
             Self::CommitsAbort => crate::client::stomp::FIRST_SEED,
-            Self::FailsSingleIds => crate::client::stream::FIRST_SEED,
+            Self::TrustsOwnClock => crate::world::Scenario::FIRST_CLOCKS_SEED + 6,
+            Self::FailsSingleIds => crate::client::stream::FIRST_SEED + 3,
             Self::ForgetsProducer | Self::SkipsStepDown | Self::SkipsLocally => crate::client::stream::FIRST_SEED,
             _ => 1,
         }

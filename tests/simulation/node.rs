@@ -8,6 +8,7 @@ use bytes::{Bytes, BytesMut};
 use rand::SeedableRng as _;
 use rand::rngs::StdRng;
 use tokio::sync::oneshot;
+use warren_cluster::group::SharedClockOffset;
 use warren_cluster::group::shell::Io;
 use warren_cluster::group::staging::SnapshotStager;
 use warren_cluster::group::{DiskSpace, Error, Options as GroupOptions};
@@ -60,7 +61,7 @@ mod connection;
 mod queues;
 
 /// Milliseconds since 1970 when the simulation begins.
-const EPOCH_MS: u64 = 1_700_000_000_000;
+pub(crate) const EPOCH_MS: u64 = 1_700_000_000_000;
 
 /// The timer state that a queue's actor keeps in production.
 #[derive(Default)]
@@ -244,13 +245,20 @@ impl NodeProcess {
         let first: Vec<Peer> = peers.iter().filter(|peer| is_left(&peer.node)).cloned().collect();
         let net = Net::new(options.link, id, node.data_dir_id, &first);
         let transport: Arc<dyn Transport> = net.clone();
-        let directory = Arc::new(Directory::new(own, view.clone(), transport.clone()).with_bounds(options.bounds));
+        let clock_offset = if options.compares_clocks && mutation != Some(Mutation::TrustsOwnClock) {
+            SharedClockOffset::disputed()
+        } else {
+            SharedClockOffset::default()
+        };
+        let directory = Directory::new(own, view.clone(), transport.clone()).with_bounds(options.bounds);
+        let directory = Arc::new(directory.with_clock_offset(clock_offset.clone()));
         let io = Io {
             node: id,
             incarnation,
             data_dir_id: node.data_dir_id,
             // Support the next version, so that the cluster raises its format version while faults happen.
             versions: Versions::new(version::NEXT),
+            clock_offset,
             store: node.store.clone(),
             reader: disk.clone(),
             writer: disk.clone(),
@@ -363,6 +371,10 @@ impl NodeProcess {
         let rollout = process.metadata.begin();
         process.carry_out(rollout, wall_ms)?;
         Ok(process)
+    }
+
+    pub(crate) fn clock_offset(&self) -> warren_cluster::group::ClockOffset {
+        self.io.clock_offset.get()
     }
 
     pub(crate) fn accepts_clients(&self) -> bool {
@@ -701,6 +713,7 @@ impl NodeProcess {
         let limits = Limits {
             logins: Arc::new(Logins { chain: vec![first.into()], ..Logins::default() }),
             wall_ms: || WALL_MS.get(),
+            agreed_ms: || WALL_MS.get(),
             unapplied_bytes_max: 100_000,
             unapplied_commands_max: 1_000,
             // Give every third connection a tiny limit for unread output, so that it skips deliveries as if its client

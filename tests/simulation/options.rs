@@ -153,6 +153,8 @@ pub(crate) struct Options {
     pub(crate) delays_reads: bool,
     /// Maximum clock skew of the nodes.
     pub(crate) skew_ms: u64,
+    /// Whether the nodes compare their clocks. Otherwise each takes its own for the agreed time.
+    pub(crate) compares_clocks: bool,
     /// Ticks after which an unreachable node is considered down.
     pub(crate) down_after_ticks: u32,
     pub(crate) reconciler: Rules,
@@ -300,6 +302,7 @@ impl Options {
             devices: (crate::devices::FIRST_SEED..crate::client::stomp::FIRST_SEED).contains(&seed),
             stomp: (crate::client::stomp::FIRST_SEED..crate::client::stream::FIRST_SEED).contains(&seed),
             stream_protocol: seed >= crate::client::stream::FIRST_SEED,
+            compares_clocks: false,
             batch_bytes_max: usize::MAX,
             joins: false,
             founds_alone: false,

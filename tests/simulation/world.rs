@@ -32,6 +32,7 @@ use super::wire::PeerLink;
 
 mod backup;
 mod bridges;
+mod clocks;
 mod counts;
 mod dormancy;
 mod features;
@@ -600,6 +601,7 @@ impl World {
         let result = match target {
             Target::Metadata => {
                 self.after(TICK_US, Event::Tick(id, number, target));
+                self.compare_clocks(id);
                 let process = self.nodes.get_mut(&id).and_then(|node| node.process.as_mut());
                 process.map_or(Ok(()), |process| process.tick_metadata(wall_ms))
             }

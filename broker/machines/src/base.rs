@@ -19,6 +19,7 @@ pub mod backup;
 pub(crate) mod block_map;
 mod bounds;
 mod browse;
+mod clock_lag;
 pub(crate) mod commands;
 mod configure;
 pub(crate) mod consumers;
@@ -52,6 +53,7 @@ use warren_proto::{queue, version};
 use self::backup::BackupSnapshot;
 pub use self::bounds::Bounds;
 pub use self::browse::{BrowseFrom, BrowsedMessage, BrowsedPart, Listed, MessageState};
+pub use self::clock_lag::ClockLag;
 use self::consumers::{ActiveConsumers, Consumers};
 pub use self::consumers::{UNWRITTEN_BYTES_MAX, UNWRITTEN_MAX};
 pub(crate) use self::dead_letters::DeadLetters;
@@ -283,6 +285,8 @@ pub struct Base {
     pub term: u64,
     /// The time of the entry that is being applied, in milliseconds since 1970.
     pub now_ms: u64,
+    /// How far `now_ms` is behind the time that the nodes agree on.
+    pub clock_lag: ClockLag,
     /// The highest format version that the machine has seen.
     version: u16,
     /// The entry with which a salvage began: see `base/loss.rs`.
@@ -317,6 +321,7 @@ impl Base {
             recent_keys: RecentKeys::default(),
             term: 0,
             now_ms: 0,
+            clock_lag: ClockLag::default(),
             version: version::FIRST,
             salvage_since: None,
             losses: Losses::default(),
@@ -347,9 +352,15 @@ impl Base {
         self.version = self.version.max(version);
     }
 
+    /// Whether there is no message, de-duplication key or backup snapshot, any of which can have a time without being the
+    /// next deadline.
+    pub(crate) fn is_timeless(&self) -> bool {
+        self.live_entries.len() == 0 && self.recent_keys.is_empty() && self.backups.is_empty()
+    }
+
     /// The version and the time of the last applied entry.
     pub fn stamp(&self) -> Stamp {
-        Stamp { version: self.version, time_ms: self.now_ms }
+        Stamp { version: self.version, time_ms: self.now_ms, lag_ms: self.clock_lag.lag_ms() }
     }
 
     /// The session in this slot.

@@ -252,12 +252,16 @@ impl Rules for QueueMachine {
             .min()
     }
 
+    /// A handover hides the deadlines.
+    fn may_skip_time(&self) -> bool {
+        self.handover.is_none() && self.next_deadline().is_none() && self.base.is_timeless()
+    }
+
     fn catch_up(&mut self) {
         self.expire_all();
     }
 
-    /// So many messages have expired that a single entry should not remove them all. The node's clock may be behind the
-    /// group's time, so the later of the two times is used.
+    /// So many messages have expired that a single entry should not remove them all.
     fn needs_ticks_first(&self, now_ms: u64, reads_messages: &dyn Fn() -> bool) -> bool {
         let Base { config, now_ms: group_ms, .. } = &self.base;
         self.handover.is_none()

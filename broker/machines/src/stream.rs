@@ -62,7 +62,7 @@ impl Rules for StreamMachine {
 
     fn close_entry(&mut self, _: u64, payload: &[u8]) {
         let Self { base, stream, .. } = self;
-        let dropped = stream.close(payload, &base.config, base.now_ms);
+        let dropped = stream.close(payload, base);
         base.totals.expired += dropped.expired;
         base.totals.overflowed += dropped.over_limit;
         base.exits().remove(Leaving::Untracked(dropped.expired), Exit::Expired);
@@ -71,7 +71,14 @@ impl Rules for StreamMachine {
     }
 
     fn next_deadline(&self) -> Option<u64> {
-        self.stream.first_due(&self.base.config).into_iter().chain(self.base.recent_keys.next_end_ms()).min()
+        self.stream.first_due(&self.base).into_iter().chain(self.base.recent_keys.next_end_ms()).min()
+    }
+
+    /// A stream is never empty, and its readers look for messages by their timestamps. So it catches up at once, and its
+    /// retention leaves the jump out. That needs the lag in the log.
+    fn may_skip_time(&self) -> bool {
+        let keeps_ages = self.stream.is_empty() || self.base.stamp().version >= version::CLOCK_LAG;
+        keeps_ages && self.base.recent_keys.is_empty()
     }
 
     fn publish(&mut self, _: u32, Arrival { log_ref, stored, .. }: &Arrival<'_>, _: &mut Vec<Effect>) -> bool {

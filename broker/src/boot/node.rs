@@ -50,8 +50,6 @@ const MEMBERS_TIMEOUT: Duration = Duration::from_secs(300);
 const MEMBERS_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How often the statistics take a sample. Rates are computed from one sample to the next.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
-/// How often a node queries the time of the other nodes.
-const CLOCK_QUERY_INTERVAL: Duration = Duration::from_secs(5);
 /// A write that runs for so many milliseconds is logged before it ends, also if no other disk is better.
 const STUCK_WRITE_MS: u64 = 5_000;
 /// Room for the events of 100,000 clients that connect at once.
@@ -163,6 +161,7 @@ impl Node {
         let view = View::with_clock(warren_directory::clock::own_ms);
         let directory = Arc::new(
             Directory::new(node_incarnation, view.clone(), transport.clone())
+                .with_clock_offset(clock::OFFSET.clone())
                 .with_previews(previews(config))
                 .with_events(event_settings(config)),
         );
@@ -200,6 +199,7 @@ impl Node {
                 incarnation: data.incarnation,
                 data_dir_id: data.data_dir_id,
                 versions,
+                clock_offset: clock::OFFSET.clone(),
                 store: data.store.clone(),
                 reader,
                 writer: writer.clone(),
@@ -381,7 +381,7 @@ async fn watch_disk(watch: Arc<DiskWatch>, writer: Arc<Writer>) {
 /// Periodically asks the reachable nodes for their time. [`NodeInbox`] compares the answers with this node's clock.
 async fn query_clocks(directory: Arc<Directory>, transport: Arc<dyn Transport>) {
     loop {
-        tokio::time::sleep(CLOCK_QUERY_INTERVAL).await;
+        tokio::time::sleep(Duration::from_millis(clock::QUERY_INTERVAL_MS)).await;
         for (peer, state) in transport.peers() {
             if state.is_up() {
                 let asked_ms = clock::own_ms();

@@ -101,7 +101,7 @@ pub(super) async fn replace_if_marked(
         };
         let mut recent: Vec<u64> =
             data_dir::stored_json(&dir.join(REPLACED), "a list").ok().flatten().unwrap_or_default();
-        recent.retain(|at_ms| at_ms + RECENT_MS > clock::wall_ms());
+        recent.retain(|at_ms| at_ms.abs_diff(clock::wall_ms()) < RECENT_MS);
         if recent.len() >= RECENT_MAX && !order.exists() {
             return refuse(&format!("it was replaced {RECENT_MAX} times in the last hour. Check the disk, then"));
         }

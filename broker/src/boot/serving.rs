@@ -129,6 +129,7 @@ impl Node {
             transaction_messages_max: config.amqp.transaction_messages_max,
             interceptors: config.interceptors,
             wall_ms: warren_directory::clock::now_ms,
+            agreed_ms: || warren_directory::clock::agreed_ms().unwrap_or(0),
             keepalive: config.amqp.keepalive,
             queues_max: config.cluster.queues_max,
             exchanges_max: config.cluster.exchanges_max,

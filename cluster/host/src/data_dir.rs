@@ -38,7 +38,8 @@ pub const REPLACED: &str = "replaced";
 
 /// Returns an incarnation greater than all earlier ones, after syncing it to disk.
 ///
-/// It is at least the wall-clock time, so that incarnations keep increasing after a node has lost its disk.
+/// It is at least the wall-clock time, so that incarnations keep increasing after a node has lost its disk. If a wrong
+/// clock prevents that, the node learns of the higher one from its cluster, stores it, and starts again.
 pub fn next_incarnation(path: &Path) -> anyhow::Result<u64> {
     let next = stored_number(path)?.saturating_add(1).max(crate::wall_ms());
     store_number(path, next)?;

@@ -1,39 +1,150 @@
-//! A group's time: it follows the leader's clock, but is monotonic.
+//! A group's time: the timestamps of its entries, by which its deadlines are measured.
 //!
-//! Deadlines in a group are measured by entry timestamps. If a new leader's clock is behind the last timestamp, the
-//! group's time continues from that timestamp and slews: it runs one part in [`SLEW_DIVISOR`] slower than the clock until the
-//! clock has caught up. So deadlines still expire after a clock was a year ahead, or was set back.
+//! It never goes back, and it advances no faster than real time while anything depends on it. Three clocks are involved:
+//!
+//! ```text
+//! the node's clock ── + offset ──▶ the agreed time ── - lag ──▶ the group's time
+//! never jumps                      of a majority of nodes
+//! ```
+//!
+//! - **Usually the lag is 0.** A new leader then takes the agreed time, so the time without a leader counts.
+//! - **While the nodes agree on no time,** a leader cannot know how much has passed since the last entry. It continues from
+//!   that entry's timestamp, by elapsed time.
+//! - **When they agree again,** the group's time does not jump, because the deadlines that were set meanwhile would come
+//!   early. The difference becomes the lag. The group's owner records it in the log for the next leader, and
+//!   [ends it](Clock::end_lag) when the machine has nothing that a jump would harm.
+//! - **If the group's time is ahead,** it runs one part in [`SLEW_DIVISOR`] slower until the agreed time has caught up. So
+//!   deadlines still expire after a clock was a year ahead, or was set back.
 
-/// While the group's time is ahead of the node's clock, it runs slower: by 1 ms in every `SLEW_DIVISOR` ms.
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
+
+/// While the group's time is ahead, it runs slower: by 1 ms in every `SLEW_DIVISOR` ms.
 const SLEW_DIVISOR: u64 = 100;
 
-/// The time of a group on the node that leads it.
+/// How far the cluster's time is ahead of this node's clock, in milliseconds.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ClockOffset {
+    /// A majority of the nodes agrees on this offset.
+    Agreed(i64),
+    /// No majority has agreed on a time since this node started.
+    Disputed {
+        /// The offset of the clock that is furthest behind, which may be this node's.
+        earliest_ms: i64,
+    },
+}
+
+/// A node's [`ClockOffset`], for all its groups. Clones share the state. The default is an agreed offset of 0.
+#[derive(Clone, Debug, Default)]
+pub struct SharedClockOffset(Arc<Shared>);
+
+#[derive(Debug, Default)]
+struct Shared {
+    offset_ms: AtomicI64,
+    /// Once it is false, it stays false.
+    is_disputed: AtomicBool,
+}
+
+impl SharedClockOffset {
+    /// The offset of a node that has not compared its clock with any other yet.
+    pub fn disputed() -> Self {
+        Self(Arc::new(Shared { offset_ms: AtomicI64::new(0), is_disputed: AtomicBool::new(true) }))
+    }
+
+    /// The present offset.
+    pub fn get(&self) -> ClockOffset {
+        // The flag is read first and written last, so that a disputed offset is never taken for an agreed one.
+        let is_disputed = self.0.is_disputed.load(Ordering::Acquire);
+        let offset_ms = self.0.offset_ms.load(Ordering::Relaxed);
+        if is_disputed { ClockOffset::Disputed { earliest_ms: offset_ms } } else { ClockOffset::Agreed(offset_ms) }
+    }
+
+    /// Changes the offset. Only an agreed offset replaces an agreed one. Calls must not overlap.
+    pub fn set(&self, offset: ClockOffset) {
+        match (offset, self.get()) {
+            (ClockOffset::Agreed(offset_ms), _) => {
+                self.0.offset_ms.store(offset_ms, Ordering::Relaxed);
+                self.0.is_disputed.store(false, Ordering::Release);
+            }
+            (ClockOffset::Disputed { earliest_ms }, ClockOffset::Disputed { .. }) => {
+                self.0.offset_ms.store(earliest_ms, Ordering::Relaxed);
+            }
+            (ClockOffset::Disputed { .. }, ClockOffset::Agreed(_)) => {}
+        }
+    }
+}
+
+/// The time of a group on the node that leads it: `at_ms + shift_ms`, plus what it is `ahead`.
 #[derive(Clone, Copy, prost::Message)]
 pub(super) struct Clock {
     /// The node's clock at the last reading, in milliseconds.
     #[prost(uint64, tag = 1)]
     at_ms: u64,
-    /// How far the group's time was ahead of the node's clock at `at_ms`, in units of 1/[`SLEW_DIVISOR`] ms.
+    /// The part of the group's time that slewing has yet to remove, in units of 1/[`SLEW_DIVISOR`] ms.
     #[prost(uint64, tag = 2)]
     ahead: u64,
+    /// What the group adds to the node's clock: the agreed offset minus the lag.
+    #[prost(sint64, tag = 3)]
+    shift_ms: i64,
 }
 
 impl Clock {
-    /// Starts at the later of the timestamp `stamp_ms` and the node's clock `now_ms`.
-    pub(super) fn new(now_ms: u64, stamp_ms: u64) -> Self {
-        Self { at_ms: now_ms, ahead: stamp_ms.saturating_sub(now_ms).saturating_mul(SLEW_DIVISOR) }
-    }
-
-    /// Returns this clock, advanced to the node's time `now_ms`.
-    pub(super) fn at(self, now_ms: u64) -> Self {
-        let ahead = match now_ms.checked_sub(self.at_ms) {
-            Some(passed_ms) => self.ahead.saturating_sub(passed_ms),
-            None => self.ahead.saturating_add((self.at_ms - now_ms).saturating_mul(SLEW_DIVISOR)),
+    /// The clock of a new leader, whose node's clock shows `now_ms`. The last entry has the timestamp `stamp_ms`, or there is
+    /// none if that is 0. `lag_ms` is the lag that the log has recorded for it.
+    pub(super) fn start(now_ms: u64, offset: ClockOffset, stamp_ms: u64, lag_ms: Option<u64>) -> Self {
+        let to_stamp_ms = stamp_ms.cast_signed().saturating_sub(now_ms.cast_signed());
+        let shift_ms = match (offset, lag_ms) {
+            (ClockOffset::Agreed(offset_ms), Some(lag_ms)) => offset_ms.saturating_sub_unsigned(lag_ms),
+            // A new group can catch up as long as it is empty, but it would stay ahead for long.
+            (ClockOffset::Disputed { earliest_ms }, _) if stamp_ms == 0 => earliest_ms,
+            (ClockOffset::Disputed { .. }, _) | (ClockOffset::Agreed(_), None) => to_stamp_ms,
         };
-        Self { at_ms: now_ms, ahead }
+        let ahead_ms = to_stamp_ms.saturating_sub(shift_ms).max(0).unsigned_abs();
+        Self { at_ms: now_ms, ahead: ahead_ms.saturating_mul(SLEW_DIVISOR), shift_ms }
     }
 
-    /// How far the group is ahead of the node's clock, in milliseconds.
+    /// Returns this clock, advanced to the node's time `now_ms`. No change of `offset` makes it jump.
+    pub(super) fn at(mut self, now_ms: u64, offset: ClockOffset) -> Self {
+        match now_ms.checked_sub(self.at_ms) {
+            Some(passed_ms) => self.ahead = self.ahead.saturating_sub(passed_ms),
+            None => self.add_ahead(self.at_ms - now_ms),
+        }
+        self.at_ms = now_ms;
+        if let ClockOffset::Agreed(offset_ms) = offset
+            && offset_ms < self.shift_ms
+        {
+            self.add_ahead(self.shift_ms.abs_diff(offset_ms));
+            self.shift_ms = offset_ms;
+        }
+        self
+    }
+
+    fn add_ahead(&mut self, time_ms: u64) {
+        self.ahead = self.ahead.saturating_add(time_ms.saturating_mul(SLEW_DIVISOR));
+    }
+
+    /// How far the group follows behind the agreed time; `None` while there is none.
+    pub(super) fn lag_ms(self, offset: ClockOffset) -> Option<u64> {
+        match offset {
+            ClockOffset::Agreed(offset_ms) => Some(offset_ms.saturating_sub(self.shift_ms).max(0).unsigned_abs()),
+            ClockOffset::Disputed { .. } => None,
+        }
+    }
+
+    /// Returns this clock after a jump to the agreed time, if there is one and the group is behind it.
+    pub(super) fn end_lag(mut self, offset: ClockOffset) -> Self {
+        let lag_ms = self.lag_ms(offset).unwrap_or(0);
+        self.shift_ms = self.shift_ms.saturating_add_unsigned(lag_ms);
+        self.ahead = self.ahead.saturating_sub(lag_ms.saturating_mul(SLEW_DIVISOR));
+        self
+    }
+
+    /// Whether the group's time is simply the agreed time.
+    pub(super) fn is_agreed_time(self, offset: ClockOffset) -> bool {
+        self.ahead == 0 && offset == ClockOffset::Agreed(self.shift_ms)
+    }
+
+    /// How far the group is ahead of the time that it follows, in milliseconds.
     pub(super) fn ahead_ms(self) -> u64 {
         self.ahead.div_ceil(SLEW_DIVISOR)
     }
@@ -42,13 +153,13 @@ impl Clock {
     pub(super) fn local_time_ms(self, time_ms: u64) -> u64 {
         let wait = time_ms.saturating_sub(self.time_ms());
         let slewed = wait.saturating_mul(SLEW_DIVISOR).div_ceil(SLEW_DIVISOR - 1);
-        // The group's time (that of its entries' timestamps) runs slow only while it is ahead of the node's clock. So
-        // it reaches `time_ms` no later than that clock does.
-        self.at_ms.saturating_add(slewed).min(time_ms.max(self.at_ms))
+        // The group's time runs slow only while it is ahead. So it reaches `time_ms` no later than the time that it follows.
+        let unslewed_ms = time_ms.saturating_sub_signed(self.shift_ms);
+        self.at_ms.saturating_add(slewed).min(unslewed_ms.max(self.at_ms))
     }
 
     /// The group's time.
     pub(super) fn time_ms(self) -> u64 {
-        self.at_ms.saturating_add(self.ahead_ms())
+        self.at_ms.saturating_add(self.ahead_ms()).saturating_add_signed(self.shift_ms)
     }
 }

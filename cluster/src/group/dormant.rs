@@ -206,6 +206,7 @@ impl<M: Machine> GroupCore<M> {
             Some(leader) => !self.is_down(*member) && (*member == leader || self.level_index >= self.applied),
             None => false,
         };
+        let has_lag = self.machine.stamp().lag_ms != Some(0);
         let rest = Rest {
             state: self.raw.store().state.clone(),
             is_new,
@@ -218,7 +219,7 @@ impl<M: Machine> GroupCore<M> {
             round: self.confirmations.round,
             nonce: self.peers.nonce - (self.options.incarnation << 20),
             reads: self.cache().reads,
-            clock: self.clock.filter(|clock| clock.ahead_ms() > 0),
+            clock: self.clock.filter(|clock| !clock.is_agreed_time(self.options.clock_offset.get()) || has_lag),
             matched: self.members.iter().filter(|_| leads).map(matched).collect(),
         };
         let dormant = DormantGroup {

@@ -36,6 +36,8 @@ pub struct Io {
     pub data_dir_id: u64,
     /// The supported and the agreed format version.
     pub versions: Versions,
+    /// How far the cluster's time is ahead of this node's clock.
+    pub clock_offset: super::SharedClockOffset,
     /// Where logs are read.
     pub store: Arc<dyn LogStore>,
     /// Where logs are read without waiting for the disk.
@@ -68,7 +70,12 @@ impl Io {
 
     /// Adds what all groups of the node have in common.
     fn complete(&self, options: Options) -> Options {
-        Options { incarnation: self.incarnation, versions: self.versions.clone(), ..options }
+        Options {
+            incarnation: self.incarnation,
+            versions: self.versions.clone(),
+            clock_offset: self.clock_offset.clone(),
+            ..options
+        }
     }
 }
 

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
+use super::SharedClockOffset;
 use super::storage::CachesSize;
 use crate::log::{ReplicaState, Write};
 use crate::version::Versions;
@@ -53,6 +54,8 @@ pub struct Options {
     pub recovery_epoch: u64,
     /// The supported and the agreed format version.
     pub versions: Versions,
+    /// How far the cluster's time is ahead of this node's clock.
+    pub clock_offset: SharedClockOffset,
     /// The indexes of entries to skip, because the machine cannot apply them. Every replica must get the same list.
     pub skipped_entries: Vec<u64>,
     /// For tests: the machine panics when it applies an entry that contains these bytes.
@@ -80,6 +83,7 @@ impl Default for Options {
             added_since_epoch: 0,
             recovery_epoch: 0,
             versions: Versions::default(),
+            clock_offset: SharedClockOffset::default(),
             skipped_entries: Vec::new(),
             panics_on: None,
         }

@@ -376,6 +376,11 @@ impl Drop for Handle {
 }
 
 impl Shared {
+    /// The latest incarnation of a peer that has authenticated; 0 if none has.
+    pub(super) fn latest_incarnation(&self, node: NodeId) -> u64 {
+        locked(&self.liveness).state(node).map_or(0, PeerState::incarnation)
+    }
+
     fn handlers(&self) -> &(Arc<dyn Inbox>, Arc<dyn AdminHandler>) {
         let handlers = self.handlers.get();
         handlers.expect("the transport's tasks run once it is open")

@@ -170,6 +170,11 @@ impl Caller {
         }
     }
 
+    /// Tells the called node its latest incarnation that this node has met. That node may have forgotten it.
+    pub(super) fn having_met(self, your_incarnation: u64) -> Self {
+        Self { ours: Signed::new(Hello { your_incarnation, ..self.ours.hello }), ..self }
+    }
+
     /// Starts the handshake of an operator's tool, which may call any node of the cluster.
     pub(super) fn tool(cluster: &str, secret: Secret) -> Self {
         let hello = Hello {
@@ -312,6 +317,7 @@ fn hello(identity: &Identity, to: NodeId, challenge: Bytes) -> Hello {
         lists_you: view.lists(to),
         address: identity.address.clone(),
         time_ms: (identity.now_ms)(),
+        your_incarnation: 0,
     }
 }
 
@@ -340,6 +346,7 @@ fn proven(hello: Hello) -> Authenticated {
         recovery_epoch: hello.recovery_epoch,
         lists_us: hello.lists_you,
         time_ms: hello.time_ms,
+        our_incarnation: hello.your_incarnation,
     };
     Authenticated {
         introduction,

@@ -92,6 +92,7 @@ async fn open(shared: &Arc<Shared>, link: &Arc<PeerLink>) -> Result<Opened, Hand
         let connected = shared.senders.spawn(async move { timeout(limit, owned.connect(endpoint)).await });
         let mut client = connected.await.ok().and_then(Result::ok).ok_or_else(too_slow)??;
         let caller = Caller::node(&shared.identity, Purpose::PeerLink, &link.peer.name, link.peer.node);
+        let caller = caller.having_met(shared.latest_incarnation(link.peer.node));
         let (opening_tx, opening_rx) = mpsc::channel(2);
         let (token_tx, token_rx) = oneshot::channel();
         let _room = opening_tx.send(handshake::first_message::<wire::PeerLinkRequest>(&caller)).await;

@@ -5,8 +5,8 @@ use prost::Message as _;
 
 use super::{
     BATCH_HEADER_LEN, COMMAND_HEADER_LEN, Command, KIND_APPEND, KIND_ATTACH, KIND_CALL, KIND_CANCEL,
-    KIND_CHANGE_BACKUP, KIND_CONFIGURE, KIND_DELETE, KIND_EARLY_RECEIPTS, KIND_END_HANDOVER, KIND_ENTRIES_LOST,
-    KIND_FENCED, KIND_GET, KIND_GRANT, KIND_LEASE, KIND_MESSAGES_LOST, KIND_MODIFY, KIND_NODE_DOWN,
+    KIND_CHANGE_BACKUP, KIND_CLOCK_LAG, KIND_CONFIGURE, KIND_DELETE, KIND_EARLY_RECEIPTS, KIND_END_HANDOVER,
+    KIND_ENTRIES_LOST, KIND_FENCED, KIND_GET, KIND_GRANT, KIND_LEASE, KIND_MESSAGES_LOST, KIND_MODIFY, KIND_NODE_DOWN,
     KIND_NODE_UNREACHABLE, KIND_PARTS_LOST, KIND_PUBLISH, KIND_PURGE, KIND_READ, KIND_REMOVE_DEAD_LETTERS,
     KIND_REPLIES_RECEIVED, KIND_RESTORE, KIND_ROOM, KIND_SESSION_DOWN, KIND_SETTLE, KIND_STAT, KIND_TICK, KIND_WRITTEN,
     NumberRange, Outcome, Publish, SessionId,
@@ -130,6 +130,7 @@ impl BatchWriter {
             Command::MessagesLost(lost) => self.message(KIND_MESSAGES_LOST, lost),
             Command::ChangeBackup(change) => self.message(KIND_CHANGE_BACKUP, change),
             Command::Lease(lease) => self.message(KIND_LEASE, lease),
+            Command::ClockLag(lag) => self.message(KIND_CLOCK_LAG, lag),
             Command::EndHandover => self.header(KIND_END_HANDOVER, 0),
             Command::Tick => self.header(KIND_TICK, 0),
             Command::RemoveDeadLetters(exit, ranges) => self.ranges(KIND_REMOVE_DEAD_LETTERS, &[*exit as u8], ranges),

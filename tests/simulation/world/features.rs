@@ -14,8 +14,9 @@ use crate::mutation::Mutation;
 use crate::options::{Faults, Mix, Options};
 use crate::random::Random;
 
-pub(super) fn run(seed: u64, mutation: Option<Mutation>, verbose: bool) -> Result<Summary, Violation> {
-    let (mut options, random) = (Options::draw(seed, None), &mut Random::new(seed, 71));
+/// The options for the feature workload under random faults.
+pub(super) fn draw_options(seed: u64, random: &mut Random) -> Options {
+    let mut options = Options::draw(seed, None);
     options.features = QueuePlan::draw_all(random);
     let newer = &mut Random::new(seed, 72);
     options.features.iter_mut().for_each(|plan| plan.draw_newer(newer));
@@ -35,6 +36,12 @@ pub(super) fn run(seed: u64, mutation: Option<Mutation>, verbose: bool) -> Resul
         window: shrink(options.bounds.window, [3, 16]),
         window_bytes: shrink(options.bounds.window_bytes, [1_000, 5_000]),
     };
+    options
+}
+
+pub(super) fn run(seed: u64, mutation: Option<Mutation>, verbose: bool) -> Result<Summary, Violation> {
+    let random = &mut Random::new(seed, 71);
+    let mut options = draw_options(seed, random);
     options.is_ordinary = random.below(3) == 0;
     if options.is_ordinary {
         // The short timeout is for reaching faults. It is shorter than a lease, so a node that lags would lose its clients.
@@ -52,7 +59,7 @@ pub(super) fn run(seed: u64, mutation: Option<Mutation>, verbose: bool) -> Resul
 }
 
 impl World {
-    fn declare_features(&mut self) -> Result<(), Violation> {
+    pub(super) fn declare_features(&mut self) -> Result<(), Violation> {
         let plans = self.options.features.clone();
         self.calm_until_us = u64::MAX;
         // Envelopes are not lost either.
@@ -112,7 +119,7 @@ impl World {
         Ok(())
     }
 
-    fn drain_features(&mut self) -> Result<Summary, Violation> {
+    pub(super) fn drain_features(&mut self) -> Result<Summary, Violation> {
         self.options.faulty_ms = self.now_ms();
         self.heal();
         // Queues without consumers stay full meanwhile. They must not hold up the audit queue.

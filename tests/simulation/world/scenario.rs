@@ -54,13 +54,19 @@ pub(crate) enum Scenario {
     Space,
     /// A light load, and no fault. A message must cost one entry.
     Counts,
+    /// Nodes start with wrong clocks. No message may expire or fall due early.
+    Clocks,
 }
 
 impl Scenario {
+    /// The seeds from this one on run [`Scenario::Clocks`].
+    pub(crate) const FIRST_CLOCKS_SEED: u64 = 9 * crate::logins::FIRST_SEED;
+
     /// The scenario that a seed runs instead of random faults, if any.
     pub(crate) fn draw(seed: u64, mutation: Option<Mutation>) -> Option<Self> {
         let odds = if crate::number("SIMULATION_SCENARIOS").is_some() { 5 } else { 40 };
         match (mutation, Random::new(seed, 70).below(odds)) {
+            _ if seed >= Self::FIRST_CLOCKS_SEED => Some(Self::Clocks),
             _ if seed >= crate::logins::FIRST_SEED => None,
             _ if super::space::SEEDS.contains(&seed) => Some(Self::Space),
             _ if sickness::SEEDS.contains(&seed) => Some(Self::Sickness),
@@ -102,6 +108,10 @@ impl Scenario {
     pub(crate) fn run(self, seed: u64, mutation: Option<Mutation>, verbose: bool) -> Result<Summary, Violation> {
         if matches!(self, Self::Features) {
             return super::features::run(seed, mutation, verbose);
+        }
+        if matches!(self, Self::Clocks) {
+            // The options of such high seeds would have clients of other protocols.
+            return super::clocks::run(seed - Self::FIRST_CLOCKS_SEED, mutation, verbose);
         }
         let drawn = Options::draw(seed, None);
         let mut options = drawn.clone();

@@ -195,6 +195,10 @@ fn apply_system(machine: &mut impl MessageMachine, command: Command<'_>, out: &m
         }
         // Everything that is due was done before the entry's batches.
         Command::Tick => {}
+        Command::ClockLag(recorded) => {
+            let base = machine.base_mut();
+            base.clock_lag.record(recorded.lag_ms, base.now_ms);
+        }
         Command::RemoveDeadLetters(exit, ref ranges) => {
             machine.base_mut().remove_dead_letters(exit, ranges);
             machine.dead_letters_removed(ranges);

@@ -63,6 +63,11 @@ pub trait Rules: Any + Debug + Send + Sync {
         None
     }
 
+    /// Whether the group's time may jump forward without bringing anything about before its real time.
+    fn may_skip_time(&self) -> bool {
+        self.next_deadline().is_none() && self.base().is_timeless()
+    }
+
     /// Does what is due, and was left for the next entry.
     fn catch_up(&mut self) {}
 

@@ -170,6 +170,9 @@ impl Base {
         if self.version >= version::MESSAGE_GROUPS {
             self.recent_keys.write(out);
         }
+        if self.version >= version::CLOCK_LAG {
+            out.put(self.clock_lag);
+        }
     }
 
     fn read_header(&mut self, input: &mut Reader<'_>) -> Result<(), Error> {
@@ -185,6 +188,9 @@ impl Base {
         }
         if self.version >= version::MESSAGE_GROUPS {
             self.recent_keys.read(input)?;
+        }
+        if self.version >= version::CLOCK_LAG {
+            self.clock_lag = input.take()?;
         }
         ensure(self.losses.entries.max(self.losses.messages) <= NUMBER_MAX, "losses")?;
         ensure(self.received_origins.is_within_limits(), "received dead letters")

@@ -353,7 +353,11 @@ impl QueueMachine {
     pub(super) fn modify(&mut self, slot: u32, modify: &Modify) {
         let settlement = Settlement {
             outcome: Outcome::modified(modify.is_failed, modify.is_undeliverable),
-            until_ms: modify.delivery_time_ms.min(self.base.now_ms.saturating_add(DELAY_MS_MAX)),
+            until_ms: self
+                .base
+                .clock_lag
+                .to_queue_ms(modify.delivery_time_ms)
+                .min(self.base.now_ms.saturating_add(DELAY_MS_MAX)),
         };
         // Repeated keys are removed once, not for each message.
         let new = &merge_annotations(&[], &modify.annotations);

@@ -23,7 +23,7 @@ use warren_proto::queue::{MessagesLost, StreamFrom, stream_from::At};
 use warren_proto::record::{NumberRange, counted_publishes, is_in_hole, publishes};
 
 use crate::base::snapshot::{Error, NUMBER_MAX, Reader, Writer, are_ascending};
-use crate::base::{Config, LogRef, TREE_ENTRY};
+use crate::base::{Base, Config, LogRef, TREE_ENTRY};
 
 /// The number of log indexes that a chunk can span, since it has one bit for each.
 const CHUNK_SPAN: u64 = u64::BITS as u64;
@@ -245,11 +245,11 @@ impl Stream {
 
     /// Adds the applied entry's messages to a chunk, then drops messages that exceed the retention limits. `payload` is
     /// the whole entry.
-    pub(super) fn close(&mut self, payload: &[u8], config: &Config, now_ms: u64) -> Dropped {
+    pub(super) fn close(&mut self, payload: &[u8], base: &Base) -> Dropped {
         if !self.current.accepted.is_empty() {
-            self.add_entry(payload, config, now_ms);
+            self.add_entry(payload, &base.config, base.now_ms);
         }
-        self.apply_retention(config, now_ms)
+        self.apply_retention(base)
     }
 
     fn add_entry(&mut self, payload: &[u8], config: &Config, now_ms: u64) {
@@ -286,14 +286,13 @@ impl Stream {
         }
     }
 
-    fn apply_retention(&mut self, config: &Config, now_ms: u64) -> Dropped {
+    fn apply_retention(&mut self, base: &Base) -> Dropped {
         let mut dropped = Dropped::default();
         while let Some(chunk) = self.chunks.front()
             && chunk.first_offset < self.segment_start
         {
-            let is_expired =
-                config.settings.age_max_ms.is_some_and(|age_ms| chunk.last_ms.saturating_add(age_ms) <= now_ms);
-            let is_over_limit = config.settings.bytes_max.is_some_and(|max| self.bytes - chunk.bytes >= max);
+            let is_expired = self.first_due(base).is_some_and(|due_ms| due_ms <= base.now_ms);
+            let is_over_limit = base.config.settings.bytes_max.is_some_and(|max| self.bytes - chunk.bytes >= max);
             let len = self.len();
             let count = match (is_expired, is_over_limit) {
                 (true, _) => &mut dropped.expired,
@@ -324,9 +323,9 @@ impl Stream {
     }
 
     /// When the next chunk becomes too old, in milliseconds since 1970.
-    pub(super) fn first_due(&self, config: &Config) -> Option<u64> {
+    pub(super) fn first_due(&self, base: &Base) -> Option<u64> {
         let chunk = self.chunks.front().filter(|chunk| chunk.first_offset < self.segment_start)?;
-        chunk.last_ms.checked_add(config.settings.age_max_ms?)
+        base.clock_lag.age_start_ms(chunk.last_ms).checked_add(base.config.settings.age_max_ms?)
     }
 
     /// Drops the chunks that end at or before this offset. Returns how many messages they had.

@@ -558,7 +558,7 @@ fn a_resumed_restore_does_not_take_a_refused_message_for_stored() {
         }
         let meta = Meta { index: id, term: 1, time_ms: 1_000, version: version::EXACT_RESTORES };
         let mut effects = Vec::new();
-        warren_proto::machine::Machine::apply(&mut machine, &meta, &batch.finish(), &mut effects);
+        machine.apply(&meta, &batch.finish(), &mut effects);
         let refused = effects.iter().filter_map(|effect| match effect {
             Effect::Refused { range, .. } => Some(range.numbers()),
             _ => None,
@@ -569,4 +569,36 @@ fn a_resumed_restore_does_not_take_a_refused_message_for_stored() {
     let messages = [(1, 0), (2, 0), (3, 1)];
     assert_eq!(restore(1, &messages), [2]);
     assert_eq!(restore(2, &messages), [2]);
+}
+
+#[test]
+fn retention_leaves_out_the_jump_at_the_end_of_a_lag() {
+    const HOUR_MS: u64 = 3_600_000;
+    let mut config = Config::default();
+    config.settings.age_max_ms = Some(HOUR_MS);
+    config.settings.segment_bytes = Some(1);
+    let mut machine = StreamMachine::new(config);
+    let mut index = 0;
+    // Applies an entry with a message and this lag. Returns the first offset that the stream has afterwards.
+    let mut publish = |time_ms: u64, lag_ms: Option<u64>| {
+        index += 1;
+        let mut batch = BatchWriter::new(session(1), index);
+        batch.publish(&Publish { body: &[Bytes::from_static(b"body")], ..Publish::default() });
+        let payload = [system(&Command::ClockLag(queue::ClockLag { lag_ms })), batch.finish()].concat();
+        let meta = Meta { index, term: 1, time_ms, version: version::CLOCK_LAG };
+        machine.apply(&meta, &payload, &mut Vec::new());
+        machine = machine_from_snapshot(&machine);
+        machine.stream.first()
+    };
+    publish(1_000, Some(0));
+    publish(2_000, None);
+    // The first message is really two hours old. The second one may have been published a moment ago.
+    assert_eq!(publish(2 * HOUR_MS, Some(0)), 1);
+    assert_eq!(publish(3 * HOUR_MS - 1, Some(0)), 1);
+    assert_eq!(publish(3 * HOUR_MS, Some(0)), 3);
+}
+
+fn machine_from_snapshot(machine: &StreamMachine) -> StreamMachine {
+    let chunks = machine.snapshot();
+    StreamMachine::restore(machine.base.declared.clone(), &chunks).expect("the snapshot is valid")
 }

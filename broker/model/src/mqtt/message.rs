@@ -54,7 +54,7 @@ pub struct Outgoing {
 }
 
 impl Outgoing {
-    /// `now_ms` returns the milliseconds since 1970. It is only called for a message that expires.
+    /// `now_ms` returns the milliseconds since 1970, or 0 if they are unknown. It is only called for a message that expires.
     pub fn of(content: &Content<'_>, topics: Mapping, now_ms: fn() -> u64) -> Self {
         let Message { stored, annotations, .. } = &content.message;
         // The queue decides about a message whose TTL is 0: it is delivered at once or never.
@@ -81,13 +81,14 @@ impl Outgoing {
                 convert::from_properties(&properties.unwrap_or_default(), &published, topics)
             }
         };
-        // Only an interceptor records when a message of another protocol has arrived.
+        // Only an interceptor records when a message of another protocol has arrived. Its node's clock may have been wrong, so
+        // only the queue lets such a message expire.
         let ttl_ms = stored.ttl_ms.filter(|_| !annotations.is_expiration_removed);
         Self {
             qos: if stored.persistent { Qos::ExactlyOnce } else { Qos::AtMostOnce },
             retain: false,
             client_id: Bytes::new(),
-            expiry_s: ttl_ms.map(|ttl_ms| left_s(ttl_ms, annotations.received_ms.unwrap_or(0))),
+            expiry_s: ttl_ms.map(|ttl_ms| left_s(ttl_ms, annotations.received_ms.unwrap_or(0)).max(1)),
             forwarded: forwarded.into(),
             payload: content.body(),
         }

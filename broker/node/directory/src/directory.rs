@@ -38,6 +38,7 @@ use crate::metrics::METRICS;
 use crate::statistics::Statistics;
 
 mod backups;
+mod clocks;
 mod description;
 mod inbound;
 mod replies;
@@ -153,10 +154,9 @@ pub struct Directory {
     pending_ends: PendingEnds,
     /// Incarnations of other nodes that have ended.
     ended: RwLock<FxHashMap<NodeId, Ended>>,
-    /// The nodes whose clocks are far from the majority's.
-    skewed: RwLock<BTreeSet<NodeId>>,
     /// The nodes whose disks hang, or are far slower than the majority's.
     sick: RwLock<BTreeMap<NodeId, Sickness>>,
+    clocks: clocks::Clocks,
     replies: Arc<Registry>,
     statistics: Arc<Statistics>,
     events: events::Events,
@@ -211,8 +211,8 @@ impl Directory {
             sessions: Mutex::default(),
             pending_ends: PendingEnds::default(),
             ended: RwLock::default(),
-            skewed: RwLock::default(),
             sick: RwLock::default(),
+            clocks: clocks::Clocks::new(node_incarnation.node),
             replies: Arc::default(),
             statistics: Arc::default(),
             previews: NodeMemory::new(usize::MAX),
@@ -354,26 +354,6 @@ impl Directory {
             session.incarnation <= ended.replaced.max(ended.concluded)
                 || session.incarnation == returned && session.id < from
         })
-    }
-
-    /// Whether the node's clock is far from the majority's, so that it should lead no queue.
-    pub fn is_skewed(&self, node: NodeId) -> bool {
-        let skewed = self.skewed.read().unwrap_or_else(PoisonError::into_inner);
-        skewed.contains(&node)
-    }
-
-    /// Records which nodes' clocks are far from the majority's, and tells the queues of changes.
-    pub fn set_skewed(&self, nodes: &BTreeSet<NodeId>) {
-        let before = {
-            let mut skewed = self.skewed.write().unwrap_or_else(PoisonError::into_inner);
-            std::mem::replace(&mut *skewed, nodes.clone())
-        };
-        if nodes.contains(&self.node) && !before.contains(&self.node) {
-            tracing::warn!("this node leads no queue that another node can lead: set its clock, and restart it");
-        }
-        for node in before.symmetric_difference(nodes) {
-            self.running.tell(|| Inbound::DrainChanged(*node));
-        }
     }
 
     /// The mailboxes of all open sessions, and the next session number, which is greater than all of theirs.

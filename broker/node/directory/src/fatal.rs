@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Mutex, OnceLock};
 
 use warren_cluster::{group, log};
-use warren_host::data_dir::{DAMAGE, OUTDATED, store_text};
+use warren_host::data_dir::{DAMAGE, INCARNATION, OUTDATED, store_number, store_text};
 use warren_host::resources::free_bytes;
 
 use crate::stage::Stage;
@@ -102,6 +102,17 @@ pub fn membership_conflict(reason: &dyn Display) -> ! {
     }
     tracing::error!(%reason, data_dir = %data_dir_text(), "the node stops: it cannot be part of the existing cluster");
     exit(EXIT_FORGOTTEN)
+}
+
+/// Restarts the process with an incarnation above this one, which the cluster remembers of an earlier process.
+pub fn start_after(incarnation: u64) -> ! {
+    tracing::warn!(incarnation, "the node starts again: its clock is behind, or was ahead at an earlier start");
+    if let Some(data_dir) = DATA_DIR.get() {
+        let recorded = store_number(&data_dir.join(INCARNATION), incarnation);
+        let error = recorded.map_or_else(|error| error, |()| Stage::start_again(None).into());
+        tracing::error!(error = format!("{error:#}"), "the node cannot start again by itself");
+    }
+    exit(EXIT_BROKEN)
 }
 
 /// Ends the process after a panic of the metadata's replica, which had come to the log entry with the index `entry`.

@@ -55,7 +55,7 @@ pub struct MetadataClient {
     node_incarnation: NodeIncarnation,
     actor: MailboxRef<Submit>,
     next: Arc<AtomicU64>,
-    /// When the replica last had a leader and was not waiting in vain for a change, by [`crate::clock::now_ms`].
+    /// When the replica last had a leader and was not waiting in vain for a change, by [`crate::clock::own_ms`].
     advanced_ms: Arc<AtomicU64>,
     leads: Arc<AtomicBool>,
     user: Option<UserName>,

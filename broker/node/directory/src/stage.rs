@@ -69,7 +69,7 @@ impl Stage {
         }
     }
 
-    /// Restarts this process in its current stage after its store has failed. If the disk was full, `free` is the free
+    /// Restarts this process in its current stage, as after a failure of its store. If the disk was full, `free` is the free
     /// space at the time of the failure, in bytes. Returns only if the restart fails.
     pub(crate) fn start_again(free: Option<u64>) -> io::Error {
         let mut process = this_process();

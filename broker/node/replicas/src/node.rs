@@ -121,7 +121,7 @@ impl NodeInbox {
             }
             Kind::ClockReading(answer) => {
                 if let Some(off_ms) = clock::offset_ms(answer.asked_ms, answer.time_ms, clock::own_ms()) {
-                    self.compare_clocks(from, off_ms);
+                    self.directory.compare_clock(from, off_ms);
                 }
             }
             Kind::DiskReport(report) => self.disk_watch.receive(from, report),
@@ -132,13 +132,6 @@ impl NodeInbox {
                 self.admin.answered(from, rows);
             }
         }
-    }
-
-    /// Records that the clock of `node` is `off_ms` ahead. Queues are only notified if the set of skewed nodes changes.
-    fn compare_clocks(&self, node: NodeId, off_ms: i64) {
-        let was_skewed = |node| self.directory.is_skewed(node);
-        let skewed = clock::compare(self.directory.node(), node, off_ms, was_skewed);
-        self.directory.set_skewed(&skewed);
     }
 
     /// Sends an event to the metadata replica, even if its mailbox is full. This is safe because such events are few:
@@ -238,7 +231,7 @@ impl Inbox for NodeInbox {
     fn introduced(&self, peer: Introduction) {
         if peer.time_ms > 0 {
             let off_ms = peer.time_ms.cast_signed().saturating_sub(clock::own_ms().cast_signed());
-            self.compare_clocks(peer.node, off_ms);
+            self.directory.compare_clock(peer.node, off_ms);
         }
         // The mailbox bound can be ignored: one message per stream that a peer opens.
         self.send_peer_event(PeerEvent::Introduced(peer));

@@ -24,7 +24,8 @@ impl Request {
         let seeds = config.cluster.seeds.iter().filter(|_| config.rabbitmq.config_dir.is_none());
         let seeds: Vec<&str> = seeds.map(|seed| seed.name.as_str()).collect();
         let request = Self::new("admit_node").with("name", name).with("address", address.to_string());
-        Ok(request.with("data_dir_id", data_dir_id).with("seeds", seeds).with("version", version))
+        let request = request.with("data_dir_id", data_dir_id).with("takes_other_id", true);
+        Ok(request.with("seeds", seeds).with("version", version))
     }
 }
 
@@ -53,4 +54,6 @@ pub struct JoinedRow {
     /// The epoch of the cluster's latest forced recovery; 0 if there was none.
     pub recovery_epoch: u64,
     pub members: Vec<MemberRow>,
+    /// The id that the node's data directory has to take; 0 from release 0.1.0, which accepts only the one in the request.
+    pub data_dir_id: u64,
 }

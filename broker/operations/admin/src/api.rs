@@ -126,7 +126,7 @@ impl Admin {
 
     /// Whether the metadata have stopped advancing on this node, or it has let its clients go.
     pub fn is_metadata_stalled(&self) -> bool {
-        self.metadata.is_stalled(warren_directory::clock::now_ms()) || self.listeners.is_suspended(Suspension::CutOff)
+        self.metadata.is_stalled(warren_directory::clock::own_ms()) || self.listeners.is_suspended(Suspension::CutOff)
     }
 
     /// Waits until this node shows the changes that other nodes have answered so far.

@@ -12,7 +12,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 use warren_admin_api::{BackupCall, Cause};
 use warren_cluster::NodeId;
 use warren_cluster::transport::AdminAnswer;
-use warren_directory::clock::now_ms;
+use warren_directory::clock::{now_ms, own_ms};
 use warren_directory::directory::Inbound;
 use warren_machines::backup::{Ask, PATIENCE_MS, Reply, Step};
 use warren_machines::metadata::{Change, Kind, Purpose, Queue};
@@ -101,7 +101,7 @@ impl Admin {
 
     /// Passes a step to the local replicas. Returns a row for each that leads, and the record that was read.
     pub(super) async fn back_up_here(&self, ask: &Ask) -> (Vec<String>, Bytes) {
-        self.directory.renew_backup(ask.backup, now_ms());
+        self.directory.renew_backup(ask.backup, own_ms());
         let asked = ask.groups.iter().filter_map(|group| {
             let (answer, answered) = oneshot::channel();
             // The mailbox bound can be ignored: a backup waits for the answer before its next step.

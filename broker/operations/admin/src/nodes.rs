@@ -20,9 +20,18 @@ impl Admin {
     /// Adds a new node to the cluster, or readmits a member that has lost its data.
     pub(super) async fn admit_node(&self, request: &Request) -> Rows {
         let (name, address): (String, String) = (request.parse("name")?, request.parse("address")?);
-        let data_dir_id = request.parse("data_dir_id")?;
+        let mut data_dir_id = request.parse("data_dir_id")?;
         let refused = |text: String| Err(Failure::invalid(text));
         let node = node_id(&name);
+        // Ids come from clocks. If one of them was wrong, a new data directory can have a lower id than a forgotten one.
+        if let Some((_, forgotten)) = self.view.catalog().forgotten().find(|(other, _)| *other == node)
+            && data_dir_id < forgotten.until
+            && request.is_set("takes_other_id")
+        {
+            // The id must also differ from that of a directory with which the node has come back and run since.
+            let latest = self.view.catalog().node(node).map_or(0, |known| known.process.incarnation);
+            data_dir_id = forgotten.until.max(latest).saturating_add(1);
+        }
         let is_rejoining = self.view.catalog().is_rejoining(node, &name, data_dir_id);
         let group = self.describe_group().await.ok_or_else(Failure::unavailable)?;
         // A two-node cluster cannot commit anything without its other voter. So that voter is readmitted without a
@@ -79,6 +88,7 @@ impl Admin {
             placement_epoch: if known.data_dir_id == data_dir_id && known.joined > 0 { known.joined } else { u64::MAX },
             recovery_epoch: group.recovery_epoch,
             members: MemberRow::all(&catalog),
+            data_dir_id,
         })])
     }
 

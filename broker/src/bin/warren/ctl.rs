@@ -13,8 +13,7 @@ use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use warren_admin::diagnostics;
 use warren_admin_api::{Cause, Failure, ProcessRow, Request, json};
-use warren_broker::joining::{self, Joined};
-use warren_broker::{boot, cluster_port, recovery};
+use warren_broker::{boot, cluster_port, joining, recovery};
 use warren_cluster::transport::AdminRows;
 use warren_config::process_env;
 use warren_ctl::{Exit, Invocation, Next, PluginChange};
@@ -273,12 +272,9 @@ fn save_join_answer(invocation: &Invocation, rows: Vec<serde_json::Value>) -> Pa
     };
     let failed = |text: String| Failure { kind: Cause::Failed, text };
     let answer = rows.first().cloned().and_then(|row| serde_json::from_value(row).ok());
-    let joined = Joined {
-        data_dir_id: invocation.request().parse("data_dir_id")?,
-        begun: false,
-        answer: answer.ok_or_else(|| failed("the node does not support join requests".to_owned()))?,
-    };
-    joining::write(&config.node.data_dir, &joined).map_err(|error| failed(format!("{error:#}")))?;
+    let answer = answer.ok_or_else(|| failed("the node does not support join requests".to_owned()))?;
+    let asked_id = invocation.request().parse("data_dir_id")?;
+    joining::accept(&config.node.data_dir, asked_id, answer).map_err(|error| failed(format!("{error:#}")))?;
     Ok(rows)
 }
 

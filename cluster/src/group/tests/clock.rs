@@ -1,23 +1,25 @@
 //! Tests with leader clocks that are skewed, jump, or were wrong in the past.
 
-use super::super::clock::Clock;
+use super::super::clock::{Clock, ClockOffset};
 use super::single::Single;
 use super::*;
 use crate::version::Versions;
 
 const HOUR: u64 = 3_600_000;
+/// The node's clock shows the agreed time.
+const SAME: ClockOffset = ClockOffset::Agreed(0);
 
 proptest! {
     /// However the node's clock jumps, the group's time advances with it and never goes back.
     #[test]
     fn time_advances(start in 0..1_u64 << 42, stamp in 0..1_u64 << 42, steps in prop::collection::vec((any::<bool>(), 0..HOUR), 1..50)) {
-        let mut clock = Clock::new(start, stamp);
+        let mut clock = Clock::start(start, SAME, stamp, Some(0));
         prop_assert_eq!(clock.time_ms(), start.max(stamp));
         let mut now = start;
         for (is_back, by) in steps {
             let before = clock.time_ms();
             let next = if is_back { now.saturating_sub(by) } else { now + by };
-            clock = clock.at(next);
+            clock = clock.at(next, SAME);
             prop_assert!(clock.time_ms() >= next);
             if next >= now {
                 let (passed, shown) = (next - now, clock.time_ms() - before);
@@ -34,23 +36,23 @@ proptest! {
     /// A deadline expires at the predicted local time, and not earlier.
     #[test]
     fn a_deadline_is_reached_at_the_predicted_time(now in 0..1_u64 << 42, ahead in 0..HOUR, wait in 0..100 * HOUR) {
-        let clock = Clock::new(now, now + ahead);
+        let clock = Clock::start(now, SAME, now + ahead, Some(0));
         let due = clock.time_ms() + wait;
         let comes = clock.local_time_ms(due);
-        prop_assert!(clock.at(comes).time_ms() >= due);
-        prop_assert!(wait == 0 || clock.at(comes - 2).time_ms() < due, "it came earlier");
+        prop_assert!(clock.at(comes, SAME).time_ms() >= due);
+        prop_assert!(wait == 0 || clock.at(comes - 2, SAME).time_ms() < due, "it came earlier");
         // A second prediction, made halfway, gives almost the same time.
-        let again = clock.at(now + (comes - now) / 2).local_time_ms(due);
+        let again = clock.at(now + (comes - now) / 2, SAME).local_time_ms(due);
         prop_assert!(again.abs_diff(comes) <= 2, "{again}, not {comes}");
     }
 }
 
 #[test]
 fn a_group_clock_that_is_ahead_converges_to_the_nodes_clock() {
-    let mut clock = Clock::new(0, HOUR);
+    let mut clock = Clock::start(0, SAME, HOUR, Some(0));
     for minute in 1..=100 * 60 {
         assert!(clock.ahead_ms() > 0, "after {minute} minutes");
-        clock = clock.at(minute * 60_000);
+        clock = clock.at(minute * 60_000, SAME);
     }
     assert_eq!(clock.ahead_ms(), 0);
 }
@@ -81,4 +83,25 @@ fn a_deadline_approaches_while_the_leader_is_idle() {
         let comes = alone.core.local_time_ms(due, 9 * HOUR + passed);
         assert!(comes.abs_diff(9 * HOUR + 60_607) <= 2, "after {passed}: {comes}");
     }
+}
+
+#[test]
+fn a_dispute_and_its_end_advance_the_time_by_no_more_than_has_elapsed() {
+    const REAL: u64 = 500_000 * HOUR;
+    // The last entry is half an hour old. The node's clock is right, two hours ahead, two behind, or in 1970.
+    let stamp = REAL - HOUR / 2;
+    for own in [REAL, REAL + 2 * HOUR, REAL - 2 * HOUR, 0] {
+        let disputed = ClockOffset::Disputed { earliest_ms: 0 };
+        let clock = Clock::start(own, disputed, stamp, Some(0)).at(own + 1_000, disputed);
+        assert_eq!((clock.time_ms(), clock.lag_ms(disputed)), (stamp + 1_000, None));
+
+        let agreed = ClockOffset::Agreed(REAL.cast_signed() - own.cast_signed());
+        let clock = clock.at(own + 2_000, agreed);
+        assert_eq!((clock.time_ms(), clock.lag_ms(agreed)), (stamp + 2_000, Some(HOUR / 2)));
+        assert_eq!(clock.local_time_ms(stamp + 9_000), own + 9_000);
+        assert_eq!(clock.end_lag(agreed).time_ms(), REAL + 2_000);
+    }
+    // The next leader counts the time without a leader only if the log has the lag.
+    assert_eq!(Clock::start(REAL + 5_000, SAME, stamp, Some(HOUR / 2)).time_ms(), stamp + 5_000);
+    assert_eq!(Clock::start(REAL + 5_000, SAME, stamp, None).time_ms(), stamp);
 }

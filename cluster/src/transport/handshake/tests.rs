@@ -254,6 +254,7 @@ fn an_authenticated_non_member_exchanges_membership_views() {
         recovery_epoch: Some(7),
         lists_us: Some(true),
         time_ms: 1_000,
+        our_incarnation: 0,
     };
     assert_eq!(proven.introduction, said);
     // n1 calls a node that does not list it as a member.

@@ -15,7 +15,7 @@ use actix::prelude::*;
 use tokio::sync::Semaphore;
 use warren_cluster::group::{Error, Event, is_routine};
 use warren_cluster::inline::{self, Job, Thread};
-use warren_directory::clock::now_ms;
+use warren_directory::clock::own_ms;
 use warren_directory::directory::Inbound;
 use warren_directory::fairness::{FilterTurn, Turn};
 use warren_directory::fatal;
@@ -87,7 +87,7 @@ impl QueueActor {
         arbiter.spawn(async move {
             let is_unopened = replica.is_unopened();
             let begin = move || {
-                replica.begin(now_ms()).unwrap_or_else(|error| fatal::stop_group(&error));
+                replica.begin(own_ms()).unwrap_or_else(|error| fatal::stop_group(&error));
                 replica
             };
             let replica = match is_unopened {
@@ -110,7 +110,7 @@ impl QueueActor {
     fn run(&mut self, ctx: &mut Context<Self>, act: impl FnOnce(&mut State, u64) -> Result<bool, Error>) {
         let mut locked = lock(&self.shared.state);
         let Some(state) = &mut *locked else { return };
-        let began_ms = now_ms();
+        let began_ms = own_ms();
         if act(state, began_ms).unwrap_or_else(|error| fatal::stop_group(&error)) {
             *locked = None;
             return ctx.stop();
@@ -125,7 +125,7 @@ impl State {
     fn set_timers(&mut self, ctx: &mut Context<QueueActor>) -> u64 {
         self.run_ticks(ctx);
         self.run_filters(ctx);
-        let now_ms = now_ms();
+        let now_ms = own_ms();
         match self.replica.next_wake(now_ms) {
             Some((due, next_check_ms)) => self.timer.arm(ctx, due, next_check_ms, |actor, ctx| {
                 actor.run(ctx, |state, now| {
@@ -185,7 +185,7 @@ impl State {
 
     fn release_memory_if_idle(&mut self) {
         if !self.replica.needs_ticks() {
-            self.replica.release_memory(now_ms());
+            self.replica.release_memory(own_ms());
         }
     }
 
@@ -232,9 +232,9 @@ impl Shared {
         for _ in 0..BYPASS_LEN_MAX {
             let may = thread == Thread::Worker || state.replica.replica().is_some_and(is_quick);
             let Some(message) = lock(&self.bypass).messages.pop_front_if(|_| may) else { break };
-            state.replica.handle(message, now_ms()).unwrap_or_else(|error| fatal::stop_group(&error));
+            state.replica.handle(message, own_ms()).unwrap_or_else(|error| fatal::stop_group(&error));
         }
-        state.lacks_timer(now_ms())
+        state.lacks_timer(own_ms())
     }
 }
 

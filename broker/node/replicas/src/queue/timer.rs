@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use actix::prelude::*;
-use warren_directory::clock::now_ms;
+use warren_directory::clock::own_ms;
 
 use super::schedule::{Deadline, WakeSchedule};
 
@@ -35,7 +35,7 @@ impl QueueTimer {
         if let Some((timer, _)) = self.timer {
             ctx.cancel_future(timer);
         }
-        let delay = Duration::from_millis(due_ms.saturating_sub(now_ms()).clamp(1, DELAY_MAX_MS));
+        let delay = Duration::from_millis(due_ms.saturating_sub(own_ms()).clamp(1, DELAY_MAX_MS));
         self.timer = Some((ctx.run_later(delay, on_timer), due_ms));
     }
 

@@ -15,7 +15,7 @@ use warren_cluster::group::Options;
 use warren_cluster::group::shell::Io;
 use warren_cluster::transport::{Membership, Peer};
 use warren_directory::alarms::Alarms;
-use warren_directory::clock::now_ms;
+use warren_directory::clock::own_ms;
 use warren_directory::contain::contain;
 use warren_directory::directory::{Directory, Inbound};
 use warren_directory::fatal;
@@ -238,7 +238,7 @@ impl ReplicasActor {
     }
 
     fn drive(&mut self, ctx: &mut Context<Self>) {
-        let rollout = match contain(|| self.metadata.drive(now_ms())) {
+        let rollout = match contain(|| self.metadata.drive(own_ms())) {
             Ok(Ok(rollout)) => rollout,
             Ok(Err(error)) => fatal::stop_group(&error),
             Err(panic) => fatal::broken_metadata(self.metadata.core().status().applied, &panic),
@@ -247,17 +247,20 @@ impl ReplicasActor {
             Some(rollout) => self.carry_out(rollout, ctx),
             // Only now is the catalog published that includes the joining.
             None if self.metadata.has_joined() && !*self.ready.borrow() => {
-                self.client.note_advance(now_ms());
+                self.client.note_advance(own_ms());
                 self.ready.send_replace(true);
             }
             None => {}
         }
     }
 
-    /// Stops the node if it has a membership conflict with the existing cluster.
+    /// Stops the node if it has a membership conflict with the existing cluster, and restarts it if its incarnation is too low.
     fn check(&self) {
         if let Some(conflict) = self.metadata.conflict() {
             fatal::membership_conflict(conflict);
+        }
+        if let Some(incarnation) = self.metadata.later_incarnation() {
+            fatal::start_after(incarnation);
         }
     }
 
@@ -312,7 +315,7 @@ impl Actor for ReplicasActor {
             actor.cut_off.send_if_modified(|known| std::mem::replace(known, cut_off) != cut_off);
             actor.client.set_leads(actor.metadata.core().leader() == Some(actor.directory.node()));
             if actor.metadata.advances() {
-                actor.client.note_advance(now_ms());
+                actor.client.note_advance(own_ms());
             }
             actor.check();
             actor.drive(ctx);

@@ -739,6 +739,7 @@ impl MetadataReplica {
 
     /// Advances the timeouts by 100 ms and retries unanswered requests. [`MetadataReplica::drive`] must follow.
     pub fn tick(&mut self) {
+        self.publish_clock_voters();
         self.ticks += 1;
         if self.ticks.is_multiple_of(ENDS_TICKS) {
             self.setup.directory.retry_session_ends();

@@ -91,6 +91,8 @@ pub struct Limits {
     pub interceptors: Interceptors,
     /// Milliseconds since 1970, for interceptors and expiry. A session's own time counts from its start.
     pub wall_ms: fn() -> u64,
+    /// Milliseconds since 1970 as a majority of the nodes has them; 0 while their clocks disagree.
+    pub agreed_ms: fn() -> u64,
     /// Whether the kernel sends TCP keepalive probes to idle clients.
     pub keepalive: bool,
     /// Maximum number of queues in the cluster; a declaration beyond it is refused. 0: no limit.
@@ -188,6 +190,7 @@ impl Default for Limits {
             transaction_messages_max: 0,
             interceptors: Interceptors::default(),
             wall_ms: || 0,
+            agreed_ms: || 0,
             keepalive: true,
             queues_max: 0,
             exchanges_max: 0,

@@ -184,7 +184,7 @@ impl Connection {
     }
 
     fn received_ms(&self, publish: &Publish) -> u64 {
-        publish.properties.message_expiry_s.map_or(0, |_| (self.session.limits().wall_ms)())
+        publish.properties.message_expiry_s.map_or(0, |_| (self.session.limits().agreed_ms)())
     }
 
     /// Whether the publish goes through the store. Waits until it can without overtaking another one.

@@ -44,6 +44,8 @@ pub(super) struct Upkeep {
     /// When this leader has last asked for the deletion of queues.
     deleted_ms: u64,
     elected_ms: u64,
+    /// How far the store's time was ahead of this node's clock when this leader last worked.
+    ahead_ms: i64,
     rewrites: Option<Rewrites>,
     /// The change of filters that is on its way, with its number.
     change: Option<(u64, Receiver<Outcome>)>,
@@ -101,7 +103,12 @@ impl Upkeep {
 
     /// When to check an announcement. A new leader waits anew, because its clock may be ahead.
     fn check_ms(&self, due_ms: u64) -> u64 {
-        if due_ms == 0 { 0 } else { due_ms.max(self.elected_ms + Store::GRACE_MS) }
+        if due_ms == 0 { 0 } else { self.local_ms(due_ms).max(self.elected_ms + Store::GRACE_MS) }
+    }
+
+    /// Converts a time of the store to this node's clock.
+    fn local_ms(&self, store_ms: u64) -> u64 {
+        store_ms.saturating_sub_signed(self.ahead_ms)
     }
 }
 
@@ -111,6 +118,7 @@ impl Driver for Upkeep {
     }
 
     fn work(&mut self, replica: &mut QueueReplica, now_ms: u64) -> Result<bool, Error> {
+        self.ahead_ms = replica.group_time_ms(now_ms).cast_signed().saturating_sub(now_ms.cast_signed());
         Ok(self.route(replica, now_ms) | self.rewrite(replica)?)
     }
 
@@ -118,7 +126,7 @@ impl Driver for Upkeep {
         let store = &machine.expect::<StoreMachine>().store;
         let deletion_ms = store.pending_deletions().next().map(|_| 0);
         let deletion_ms = deletion_ms.or_else(|| Some(self.check_ms(store.announced().next()?.1)));
-        let will_ms = store.deadlines.first().map(|(due_ms, _)| due_ms.saturating_sub(WILL_LEAD_MS));
+        let will_ms = store.deadlines.first().map(|(due_ms, _)| self.local_ms(*due_ms).saturating_sub(WILL_LEAD_MS));
         let deletion_ms = deletion_ms.into_iter().chain(will_ms).min();
         let routing_ms = match self.change {
             Some(_) => Some(now_ms + POLL_MS),
@@ -150,7 +158,7 @@ impl Driver for Upkeep {
             checked.unbound.extend(catalog.queue(vhost, name).filter(|_| is_unbound).map(|queue| queue.group));
             checked.last = number;
         }
-        let wills = store.wills_before(now_ms + WILL_LEAD_MS);
+        let wills = store.wills_before(now_ms.saturating_add_signed(self.ahead_ms) + WILL_LEAD_MS);
         let wills = Vec::from_iter(
             wills
                 .filter(|(id, will)| has_lease && is_forbidden(&catalog, vhost, id, will))

@@ -179,7 +179,8 @@ impl Messages {
     }
 
     pub(super) fn send_will(&mut self, store: &mut Store, id: &ClientId, client: &mut Client) {
-        let has_expired = |will: &mut Box<Will>| will.lease.expires_ms.is_some_and(|ms| ms <= self.base.now_ms);
+        let agreed_ms = self.base.clock_lag.to_agreed_ms(self.base.now_ms);
+        let has_expired = |will: &mut Box<Will>| will.lease.expires_ms.is_some_and(|ms| ms <= agreed_ms);
         let expired = client.will.take_if(has_expired);
         self.cancel_will(expired);
         let Some(Will { message: kept, len, mut summary, .. }) = client.will.take().map(|will| *will) else { return };

@@ -55,6 +55,7 @@ impl Model {
             Command::SessionDown(_)
             | Command::NodeDown { .. }
             | Command::NodeUnreachable { .. }
+            | Command::ClockLag(_)
             | Command::Tick
             | Command::RemoveDeadLetters(..)
             | Command::EntriesLost(_)

@@ -7,8 +7,9 @@ use bytes::Bytes;
 use prost::Message as _;
 use warren_cluster::group::{Error, Role};
 use warren_machines::backup::{Position, RENEW_MS, Step, StepResult};
+use warren_machines::base::ClockLag;
 use warren_machines::base::backup::BackupReader;
-use warren_proto::backup::{Record, record::Kind};
+use warren_proto::backup::{Part, Record, record::Kind};
 use warren_proto::queue::{ChangeBackup, change_backup::Change};
 use warren_proto::record::{Command, system};
 
@@ -31,6 +32,17 @@ pub(super) enum Served {
     Done(StepResult, Bytes),
     /// The step must be repeated when the entry at this index is fetched.
     Awaits(u64),
+}
+
+/// Converts the deadlines of a part's messages, because the queue that they are restored into has another time.
+fn to_agreed_time(part: &mut Part, clock_lag: ClockLag) {
+    for state in part.messages.iter_mut().filter_map(|message| message.state.as_mut()) {
+        for deadline_ms in [&mut state.expires_ms, &mut state.delayed_until_ms] {
+            if *deadline_ms > 0 {
+                *deadline_ms = clock_lag.to_agreed_ms(*deadline_ms);
+            }
+        }
+    }
 }
 
 impl QueueReplica {
@@ -65,6 +77,7 @@ impl QueueReplica {
         if let Some(reader) = &mut backup.reader
             && reader.seek(from)
         {
+            let clock_lag = self.shell.core().machine().base().clock_lag;
             let (mut log, mut last) = (Log::of(&mut self.shell), 0);
             let part = reader.take_part(bytes, &mut |index| {
                 last = index;
@@ -73,7 +86,8 @@ impl QueueReplica {
             match part {
                 Poll::Pending => return Ok(Served::Awaits(last)),
                 Poll::Ready(None) => backup.reader = None,
-                Poll::Ready(Some((part, next))) => {
+                Poll::Ready(Some((mut part, next))) => {
+                    to_agreed_time(&mut part, clock_lag);
                     backup.last_part =
                         Some((from, next, Record { kind: Some(Kind::Part(part)) }.encode_to_vec().into()));
                 }

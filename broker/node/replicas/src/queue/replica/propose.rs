@@ -13,7 +13,9 @@ use bytes::Bytes;
 use warren_cluster::group::{ProposeError, Role};
 use warren_directory::metrics::METRICS;
 use warren_machines::client::PACED_BATCHES_MAX;
+use warren_proto::queue::ClockLag;
 use warren_proto::record::{Command, only_acknowledges, only_settles, system};
+use warren_proto::version;
 
 use super::QueueReplica;
 
@@ -76,6 +78,9 @@ impl QueueReplica {
         self.proposals.next_ms = None;
         if self.role != Role::Leader || self.must_step_down() || self.defers(now_ms) {
             return;
+        }
+        if self.has_news_of_lag(now_ms) {
+            self.pending.push(system(&Command::Tick));
         }
         while self.has_unproposed() {
             let may_propose = self.may_propose(now_ms);
@@ -172,8 +177,9 @@ impl QueueReplica {
         if self.proposals.is_sealed || self.pending.is_empty() || !(may_propose || has_preview) {
             return;
         }
+        let time_ms = self.group_time_ms(now_ms);
         let machine = self.shell.core().machine();
-        if machine.needs_ticks_first(now_ms, &|| self.pending.reads_ready_messages()) {
+        if machine.needs_ticks_first(time_ms, &|| self.pending.reads_ready_messages()) {
             if self.shell.core().in_flight() == 0 && !self.proposals.has_entry() {
                 let mut batches = vec![system(&Command::Tick)];
                 if machine.passes_calls_with_ticks() {
@@ -197,7 +203,43 @@ impl QueueReplica {
         self.add_to_entry(batches, now_ms);
     }
 
-    fn add_to_entry(&mut self, batches: Vec<Bytes>, now_ms: u64) {
+    /// The time that an entry would get now. `now_ms` is this node's clock.
+    pub fn group_time_ms(&mut self, now_ms: u64) -> u64 {
+        self.shell.core_mut().next_meta(now_ms).time_ms
+    }
+
+    /// Whether an idle leader knows the lag of the group's time, and the log does not. Without an entry, the next leader
+    /// could not count the time since the last one.
+    fn has_news_of_lag(&mut self, now_ms: u64) -> bool {
+        self.machine().base().clock_lag.lag_ms().is_none()
+            && !self.machine().base().ended
+            && !self.has_unproposed()
+            && self.shell.core().in_flight() == 0
+            && self.shell.core_mut().clock_lag_ms(now_ms).is_some()
+    }
+
+    /// Ends the lag of the group's time if that is harmless. Returns the command with which the next entry has to begin, if
+    /// the log has another lag. That entry must not have a batch yet.
+    fn update_clock_lag(&mut self, now_ms: u64) -> Option<Bytes> {
+        let core = self.shell.core_mut();
+        let mut lag_ms = core.clock_lag_ms(now_ms);
+        let base = core.machine().base();
+        let recorded_ms = base.clock_lag.lag_ms();
+        let is_recordable = self.io.versions.agreed().max(base.stamp().version) >= version::CLOCK_LAG;
+        if lag_ms > Some(0) && core.in_flight() == 0 && core.machine().may_skip_time() {
+            core.end_clock_lag();
+            lag_ms = Some(0);
+        }
+        (is_recordable && lag_ms != recorded_ms).then(|| system(&Command::ClockLag(ClockLag { lag_ms })))
+    }
+
+    fn add_to_entry(&mut self, mut batches: Vec<Bytes>, now_ms: u64) {
+        if !batches.is_empty()
+            && !self.proposals.has_entry()
+            && let Some(lag) = self.update_clock_lag(now_ms)
+        {
+            batches.insert(0, lag);
+        }
         let Some((first, others)) = batches.split_first() else {
             return;
         };

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use actix::prelude::*;
 use bytes::Bytes;
 use warren_cluster::group::panic_if_told;
-use warren_directory::clock::now_ms;
+use warren_directory::clock::own_ms;
 use warren_directory::contain::contain;
 use warren_directory::directory::Inbound;
 use warren_directory::fairness::Turn;
@@ -35,7 +35,7 @@ impl TransientActor {
     ) {
         let (capacity, turn) = crate::queue::allowance(&queue);
         start_registered(arbiter, capacity, register, move |_| Self {
-            core: open(queue, now_ms()),
+            core: open(queue, own_ms()),
             timer: QueueTimer::default(),
             turn,
             panics_on,
@@ -44,13 +44,13 @@ impl TransientActor {
 
     /// Calls `act` with the current time. A panic in `act` stops only this queue.
     fn contained(&mut self, ctx: &mut Context<Self>, act: impl FnOnce(&mut Self, &mut Context<Self>, u64)) {
-        let began_ms = now_ms();
+        let began_ms = own_ms();
         if let Err(panic) = contain(|| act(self, ctx, began_ms)) {
             self.core.crashed(&panic);
             ctx.stop();
         }
         if ctx.state().alive() {
-            self.turn.handled(ctx, began_ms, now_ms());
+            self.turn.handled(ctx, began_ms, own_ms());
         }
     }
 

@@ -104,6 +104,29 @@ impl MetadataReplica {
         self.conflict.as_ref()
     }
 
+    /// A later incarnation of this node that its cluster remembers, unless this process has joined already.
+    ///
+    /// Incarnations begin at the wall clock's time. So a node that has lost its disk, and whose clock is behind or once was
+    /// ahead, starts with one that its cluster takes for outdated. It has to start again with a higher one.
+    pub fn later_incarnation(&self) -> Option<u64> {
+        if self.joined {
+            return None;
+        }
+        let own = self.setup.announce.process;
+        let recorded = self.shell.core().machine().catalog().node(own.node).map(|known| known.process.incarnation);
+        let peers = self.introductions.values().filter(|other| !self.setup.membership.is_foreign(other));
+        let latest = peers.map(|other| other.our_incarnation).chain(recorded).max()?;
+        (latest > own.incarnation).then_some(latest)
+    }
+
+    /// Tells the directory whose clocks decide on the time. A node that knows no cluster may not know them yet.
+    pub(super) fn publish_clock_voters(&self) {
+        let core = self.shell.core();
+        if !core.cluster_id().is_empty() && !core.members().is_empty() {
+            self.setup.directory.set_clock_voters(core.members());
+        }
+    }
+
     /// Updates the membership that the peer links announce to peers. If it has changed, compares it again with what
     /// each peer has announced.
     pub(super) fn publish_membership(&mut self) {
@@ -115,6 +138,7 @@ impl MetadataReplica {
         // Forced recoveries only change what follows the first dot. A restored snapshot may not be published yet.
         let applied_id = self.shell.core().machine().catalog().cluster_id().to_owned();
         self.shell.core_mut().learn_cluster_id(applied_id.split('.').next().unwrap_or_default());
+        self.publish_clock_voters();
         let core = self.shell.core();
         // Include the Raft group's members, because a founding node may not have announced itself yet.
         let members = core.members().iter().chain(core.learners()).copied();

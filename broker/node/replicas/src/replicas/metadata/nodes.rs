@@ -81,7 +81,6 @@ impl MetadataReplica {
         let transport = &self.setup.io.transport;
         transport.set_forgotten(forgotten.collect());
         transport.set_peers(peers);
-        warren_directory::clock::forget(|node| catalog.is_gone(node));
     }
 
     /// Extends the metadata's group to all nodes of the cluster, if this replica leads it. Nodes that are down are not

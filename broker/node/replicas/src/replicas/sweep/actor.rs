@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use actix::prelude::*;
-use warren_directory::clock::now_ms;
+use warren_directory::clock::own_ms;
 
 use super::Sweep;
 use crate::queue::handle::SweepEvent;
@@ -26,10 +26,10 @@ impl SweepActor {
 
     /// Takes a step if one is due, even while the mailbox never empties, and sets the timer for the next.
     fn advance(&mut self, ctx: &mut Context<Self>) {
-        if self.sweep.next_step_ms(now_ms()).is_some_and(|due_ms| due_ms <= now_ms()) {
-            self.sweep.step(now_ms);
+        if self.sweep.next_step_ms(own_ms()).is_some_and(|due_ms| due_ms <= own_ms()) {
+            self.sweep.step(own_ms);
         }
-        let now = now_ms();
+        let now = own_ms();
         let Some(due_ms) = self.sweep.next_step_ms(now).map(|due_ms| due_ms.min(now + DELAY_MAX_MS)) else { return };
         if self.timer.is_none_or(|(_, armed_ms)| due_ms < armed_ms) {
             self.timer.take().into_iter().for_each(|(timer, _)| _ = ctx.cancel_future(timer));
@@ -50,7 +50,7 @@ impl Handler<SweepEvent> for SweepActor {
     type Result = ();
 
     fn handle(&mut self, event: SweepEvent, ctx: &mut Self::Context) {
-        self.sweep.handle(event, now_ms());
+        self.sweep.handle(event, own_ms());
         self.advance(ctx);
     }
 }

@@ -1,0 +1,95 @@
+//! The [feature workload](crate::features) while nodes start with wrong clocks: two hours ahead, two behind, or in 1970.
+//!
+//! One clock is wrong at a time. After an outage of all nodes, one with a right clock often returns late, so that the other
+//! two lead without agreeing on the time. The ledger allows no message to expire or to fall due before its real time.
+
+use warren_cluster::group::ClockOffset;
+use warren_cluster::{NodeId, version};
+use warren_machines::metadata::Change;
+
+use super::{Summary, World};
+use crate::checker::Violation;
+use crate::ledger::Ledger;
+use crate::mutation::Mutation;
+use crate::node::EPOCH_MS;
+use crate::options::Faults;
+use crate::random::Random;
+
+const HOUR_MS: i64 = 3_600_000;
+const WRONG_MS: [i64; 3] = [2 * HOUR_MS, -2 * HOUR_MS, -EPOCH_MS.cast_signed()];
+/// The clocks and the ledger count whole milliseconds.
+const CLOCK_ERROR_MS: u64 = 1;
+/// Each publisher sends this many messages shortly before a restart, and again shortly before the last node returns.
+const MESSAGES: u64 = 30;
+/// How long that is before, in milliseconds. It is far less than the workload's longer delays and times to live.
+const LEAD_MS: u64 = 200;
+
+pub(super) fn run(seed: u64, mutation: Option<Mutation>, verbose: bool) -> Result<Summary, Violation> {
+    let random = &mut Random::new(seed, 73);
+    let mut options = super::features::draw_options(seed, random);
+    options.nodes = 3;
+    options.compares_clocks = true;
+    options.faults = Faults { moves: 60, ..Faults::default() };
+    options.messages = MESSAGES;
+    options.skew_ms = 0;
+    options.panics = 0;
+    options.loses_node = false;
+    options.founds_alone = false;
+    let mut world = World::with_options(options, seed, mutation, verbose);
+    world.say(|| format!("{:#?}", world.options));
+    world.checker.ledger = Ledger::new(world.options.features.clone(), CLOCK_ERROR_MS);
+    world.declare_features()?;
+    world.change(1, Change::RaiseVersion { version: version::LATEST })?;
+    let has_switched =
+        |world: &World| world.ready_nodes().into_iter().all(|node| world.catalog_of(node).version() >= version::LATEST);
+    world.wait_until("all nodes have switched", has_switched)?;
+    for _ in 0..random.from(1, 3) {
+        world.options.messages += MESSAGES;
+        world.pass(LEAD_MS)?;
+        world.restart_with_wrong_clock(random)?;
+    }
+    world.drain_features()
+}
+
+impl World {
+    fn restart_with_wrong_clock(&mut self, random: &mut Random) -> Result<(), Violation> {
+        let wrong = random.from(1, 3);
+        let late = (wrong + random.below(2)) % 3 + 1;
+        let outage_ms = random.from(100, 5_000);
+        let delay_ms = *random.pick(&[0, 4_000, 8_000]);
+        let is_outage = random.below(4) > 0;
+        self.say(|| format!("node {wrong} gets a wrong clock; outage: {is_outage}, node {late} is {delay_ms} ms late"));
+        for id in 1..=3 {
+            if !is_outage && id != wrong && self.nodes[&id].skew_ms == 0 {
+                continue;
+            }
+            self.crash(id, random.below(2) == 0);
+            let node = self.nodes.get_mut(&id).expect("there are three nodes");
+            node.skew_ms = if id == wrong { *random.pick(&WRONG_MS) } else { 0 };
+            node.down_until_us = self.now_us + 1_000 * (outage_ms + if id == late { delay_ms } else { 0 });
+        }
+        self.pass((outage_ms + delay_ms).saturating_sub(LEAD_MS))?;
+        self.options.messages += MESSAGES;
+        self.wait_until("all nodes have the real time", |world| (1..=3).all(|id| world.has_real_time(id)))?;
+        // New leaders must know the lag.
+        self.crash(random.from(1, 3), true);
+        self.wait_until("all nodes are back", |world| world.ready_nodes().len() == 3)
+    }
+
+    fn has_real_time(&self, id: NodeId) -> bool {
+        let node = &self.nodes[&id];
+        node.process.as_ref().is_some_and(|process| process.clock_offset() == ClockOffset::Agreed(-node.skew_ms))
+    }
+
+    /// Stands in for a node's queries for the time of its peers.
+    pub(super) fn compare_clocks(&self, id: NodeId) {
+        let node = &self.nodes[&id];
+        let Some(process) = node.process.as_ref().filter(|_| self.options.compares_clocks) else { return };
+        for (peer, other) in &self.nodes {
+            let Some(state) = process.liveness.state(*peer) else { continue };
+            if state.is_up() && other.process.as_ref().is_some_and(|it| it.incarnation == state.incarnation()) {
+                process.directory.compare_clock(*peer, other.skew_ms - node.skew_ms);
+            }
+        }
+    }
+}

@@ -494,7 +494,8 @@ impl World {
         let seat = &mut self.seats[at];
         seat.connection += 1;
         seat.server = Some((id, process.number, key));
-        process.accept(key, (at, seat.connection), seat.client.speaks, now_us);
+        let is_producer = seat.client.purpose == Purpose::Produce;
+        process.accept(key, (at, seat.connection), seat.client.speaks, is_producer, now_us);
         seat.client.connected(now_ms);
         self.say_out(at);
     }

@@ -62,6 +62,9 @@ mod queues;
 
 /// Milliseconds since 1970 when the simulation begins.
 pub(crate) const EPOCH_MS: u64 = 1_700_000_000_000;
+/// How long a session waits for a queue's answer: usually, and for half of the connections of named producers.
+const TIMEOUT_MS: u64 = 10_000;
+const SHORT_TIMEOUT_MS: u64 = 500;
 
 /// The timer state that a queue's actor keeps in production.
 #[derive(Default)]
@@ -673,14 +676,16 @@ impl NodeProcess {
     }
 
     /// A client's socket was accepted.
-    pub(crate) fn accept(&mut self, key: u64, client: (usize, u64), speaks: Speaks, now_us: u64) {
+    pub(crate) fn accept(&mut self, key: u64, client: (usize, u64), speaks: Speaks, is_producer: bool, now_us: u64) {
         let offer = match speaks {
             Speaks::Amqp091 => warren_amqp091::OFFER,
             Speaks::Amqp10 => warren_amqp10::OFFER,
             Speaks::Stomp => warren_stomp::OFFER,
             Speaks::Stream => warren_stream::OFFER,
         };
-        self.open_session(key, Some(client), offer.start, now_us);
+        // Most partitions end before the usual timeout, so a producer's publishes would hardly ever fail.
+        let timeout_ms = if is_producer && key.is_multiple_of(2) { SHORT_TIMEOUT_MS } else { TIMEOUT_MS };
+        self.open_session_with_timeout(key, Some(client), offer.start, timeout_ms, now_us);
         if speaks == Speaks::Stream
             && self.mutation == Some(Mutation::FailsSingleIds)
             && let Some(session) = self.sessions.get_mut(&key)
@@ -705,6 +710,17 @@ impl NodeProcess {
         start: fn(session::Session) -> Box<dyn Protocol>,
         now_us: u64,
     ) {
+        self.open_session_with_timeout(key, client, start, TIMEOUT_MS, now_us);
+    }
+
+    fn open_session_with_timeout(
+        &mut self,
+        key: u64,
+        client: Option<(usize, u64)>,
+        start: fn(session::Session) -> Box<dyn Protocol>,
+        publish_timeout_ms: u64,
+        now_us: u64,
+    ) {
         let id = self.directory.open_session(self.boxes.slot(Target::Session(key)));
         let address = |port| SocketAddr::from(([127, 0, 0, 1], port));
         let endpoints = Endpoints { peer: address(40_000), local: address(5672), connected_at_ms: 0 };
@@ -719,7 +735,7 @@ impl NodeProcess {
             // Give every third connection a tiny limit for unread output, so that it skips deliveries as if its client
             // read slowly.
             unread_bytes_max: if key.is_multiple_of(3) { 500 } else { usize::MAX },
-            publish_timeout_ms: 10_000,
+            publish_timeout_ms,
             members: self.members.clone(),
             protocol: Some(Arc::clone(&self.protocol_settings)),
             ..Limits::default()

@@ -89,8 +89,14 @@ impl Agreement {
                 votes.push(reading.offset_ms);
             }
         }
-        self.agreed_ms = self.elect(&votes).or(self.agreed_ms);
+        let elected_ms = self.elect(&votes);
+        self.agreed_ms = elected_ms.or(self.agreed_ms);
 
+        // If all voters are heard and no majority of them agrees, no node is a better leader than another.
+        if elected_ms.is_none() && votes.len() > 1 && votes.len() == self.voters.len() {
+            self.skewed.clear();
+            return;
+        }
         let Some(agreed_ms) = self.agreed_ms else { return };
         let mut skewed = BTreeSet::new();
         if agreed_ms != 0 {
@@ -187,6 +193,13 @@ mod tests {
         let mut agreement = after(3, &[HOUR, HOUR]);
         agreement.set_voters(&[1], READING_MS);
         check(&agreement, Agreed(HOUR), &[1]);
+    }
+
+    #[test]
+    fn no_node_is_skewed_once_all_clocks_differ() {
+        let mut agreement = after(3, &[HOUR, HOUR]);
+        agreement.compare(3, -HOUR, 0);
+        check(&agreement, Agreed(HOUR), &[]);
     }
 
     #[test]

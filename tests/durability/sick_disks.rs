@@ -4,6 +4,7 @@ use std::fs;
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
 
+use serde_json::json;
 use warren_tests::amqp::method::QueueDeclare;
 use warren_tests::amqp::shorthand::{drain, durable, fill, quorum};
 use warren_tests::amqp::wire::{Properties, Table};
@@ -30,7 +31,7 @@ fn get(cluster: &Cluster, node: usize, path: &str) -> String {
 
 #[test]
 fn a_hung_leader_hands_over_says_so_is_drained_and_leads_again_when_it_is_well() {
-    let (mut cluster, switches) = start_with_switches();
+    let (mut cluster, switches) = start_with_switches(&[("WARREN_LIMITS_IDLE_REPLICAS_MAX", "0")]);
     let sick = await_some("the metadata have a leader", PATIENCE, || metadata_leader(&cluster, 0));
     let healthy = (sick + 1) % NODES;
     let mut client = connect(&cluster, healthy);
@@ -62,10 +63,21 @@ fn a_hung_leader_hands_over_says_so_is_drained_and_leads_again_when_it_is_well()
     let log = cluster.log(healthy);
     assert!(log.lines().any(|line| line.contains("a node's disk is sick") && line.contains(&name(sick))), "{log}");
 
+    // One of these queues would be the sick node's share. No barrier has shown yet that it lags.
+    let single = json!({"x-queue-type": "quorum", "x-quorum-initial-group-size": 1});
+    let queues = ["a", "b", "c"].map(|name| json!({"vhost": "/", "name": name, "durable": true, "arguments": single}));
+    let file = cluster.path(healthy).join("definitions.json");
+    fs::write(&file, json!({"queues": queues}).to_string()).expect("the node's directory can be written");
+    ctl(&cluster, healthy, &["import_definitions", &file.display().to_string()]);
+    for queue in ["a", "b", "c"] {
+        assert_ne!(cluster.leader(healthy, queue), sick);
+    }
+
     ctl(&cluster, sick, &["drain"]);
     let end = format!("{:?}", own_client.ended());
     assert!(end.contains("the node's disk hangs or is too slow"), "{end}");
-    client.call(1, &quorum("declared meanwhile"));
+    client.call(1, &quorum("unused"));
+    assert_ne!(cluster.leader(healthy, "unused"), sick);
     ctl(&cluster, sick, &["revive"]);
 
     fs::remove_file(&switches[sick]).expect("it was written");

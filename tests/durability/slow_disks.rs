@@ -35,8 +35,8 @@ pub(crate) fn slow_disk(cluster: &Cluster) -> [String; 2] {
 }
 
 /// Starts a cluster. Returns for each node the file that stops its syncs. The HTTP API is at the address for TLS.
-pub(crate) fn start_with_switches() -> (Cluster, [String; NODES]) {
-    let mut cluster = Cluster::prepare(&[]);
+pub(crate) fn start_with_switches(options: &[(&str, &str)]) -> (Cluster, [String; NODES]) {
+    let mut cluster = Cluster::prepare(options);
     let [library, switch] = slow_disk(&cluster);
     let switches = std::array::from_fn(|node| format!("{switch}{node}"));
     for (node, switch) in switches.iter().enumerate() {
@@ -164,7 +164,7 @@ fn the_only_worker_goes_on_while_a_backlog_a_stream_and_dead_letters_wait_for_th
 
 #[test]
 fn a_shovel_on_a_node_that_lags_routes_by_a_binding_that_was_made_elsewhere() {
-    let (cluster, switches) = start_with_switches();
+    let (cluster, switches) = start_with_switches(&[]);
     // A transient source needs no disk, wherever it is.
     let mut client = connect(&cluster, 0);
     client.call(1, &QueueDeclare { durable: false, ..durable("source") });
@@ -198,7 +198,7 @@ fn a_shovel_on_a_node_that_lags_routes_by_a_binding_that_was_made_elsewhere() {
 
 #[test]
 fn the_http_api_of_a_node_that_lags_refuses_a_user_who_was_deleted_elsewhere() {
-    let (cluster, switches) = start_with_switches();
+    let (cluster, switches) = start_with_switches(&[]);
     ctl(&cluster, 0, &["add_user", "a", "b"]);
     ctl(&cluster, 0, &["set_user_tags", "a", "administrator"]);
     let ask = |path: &str| {

@@ -130,11 +130,13 @@ pub fn place_replicas(
 pub struct BulkPlacer {
     /// The metadata, with the load of the queues placed so far.
     catalog: Catalog,
+    lagging: Vec<NodeId>,
 }
 
 impl BulkPlacer {
-    pub fn new(catalog: Catalog) -> Self {
-        Self { catalog }
+    /// Begins with the load in `catalog`. Nodes that are `lagging` are avoided like those that are down.
+    pub fn new(catalog: Catalog, lagging: &[NodeId]) -> Self {
+        Self { catalog, lagging: lagging.to_vec() }
     }
 
     /// Places the next queue; the parameters are those of [`place_replicas`].
@@ -142,7 +144,7 @@ impl BulkPlacer {
         let catalog = &self.catalog;
         let (size, locator) = requested(catalog, declare);
         let size = size.unwrap_or(group_size);
-        let serving = catalog.nodes().filter(|(_, node)| node.live && !node.draining);
+        let serving = catalog.nodes().filter(|(id, node)| node.live && !node.draining && !self.lagging.contains(id));
         // A new cluster imports its definitions before all founders have registered. Those founders still get their
         // share of leaders, but only of queues with three or more replicas, which can elect another leader in the
         // meantime.
@@ -152,7 +154,8 @@ impl BulkPlacer {
             .chain(members.iter().copied().filter(is_starting))
             .min_by_key(|node| (catalog.load(*node).leaders, *node != local, *node))
             .filter(|_| locator != Some(LeaderLocator::ClientLocal));
-        let placement = placed(catalog, leader.unwrap_or(local), members, &[], size, LeaderLocator::ClientLocal);
+        let placement =
+            placed(catalog, leader.unwrap_or(local), members, &self.lagging, size, LeaderLocator::ClientLocal);
         if let Placement::Replicated { replicas, leader, .. } = &placement {
             self.catalog.add_load(replicas, *leader);
         }
@@ -168,9 +171,16 @@ fn requested(catalog: &Catalog, declare: &DeclareQueue) -> (Option<usize>, Optio
     (settings.group_size.map(|size| size as usize), settings.leader_locator)
 }
 
-/// Places a hidden queue that a client of `local` declares. The local node leads.
-pub fn place_hidden_queue(catalog: &Catalog, local: NodeId, members: &[NodeId], group_size: usize) -> Placement {
-    placed(catalog, local, members, &[], group_size, LeaderLocator::ClientLocal)
+/// Places a hidden queue that a client of `local` declares. The local node leads. Nodes that are `lagging` are
+/// avoided like those that are down.
+pub fn place_hidden_queue(
+    catalog: &Catalog,
+    local: NodeId,
+    members: &[NodeId],
+    lagging: &[NodeId],
+    group_size: usize,
+) -> Placement {
+    placed(catalog, local, members, lagging, group_size, LeaderLocator::ClientLocal)
 }
 
 fn placed(

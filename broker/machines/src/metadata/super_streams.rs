@@ -33,12 +33,13 @@ pub struct SuperStream {
 
 impl SuperStream {
     /// The one change that makes it. The refusal is a [`Reason::Conflict`] if the exchange or a stream exists already.
-    /// `local`, `members` and `group_size` are for [`BulkPlacer::place`], and `queues_max` is the cluster's limit.
+    /// `local`, `members`, `group_size` and `lagging` are for the [`BulkPlacer`], and `queues_max` is the cluster's limit.
     pub fn declaration(
         &self,
         catalog: &Catalog,
         vhost: &VhostName,
         (local, members, group_size): (NodeId, &[NodeId], usize),
+        lagging: &[NodeId],
         queues_max: u64,
     ) -> Result<Change, Refusal> {
         let invalid = |text: String| Refusal::new(Reason::PreconditionFailed, text);
@@ -67,7 +68,8 @@ impl SuperStream {
         let (name, kind, arguments) = (self.name.as_str().into(), "direct".into(), table("x-super-stream", true));
         let exchange =
             DeclareExchange { vhost: vhost.clone(), name, kind, durable: true, arguments, ..Default::default() };
-        let (mut changes, mut placer) = (vec![Change::DeclareExchange(exchange)], BulkPlacer::new(catalog.clone()));
+        let (mut changes, mut placer) =
+            (vec![Change::DeclareExchange(exchange)], BulkPlacer::new(catalog.clone(), lagging));
         for ((name, key), order) in self.partitions.iter().zip(0_i64..) {
             if catalog.queue(vhost, name).is_some() {
                 return exists(Resource::queue(vhost, name));

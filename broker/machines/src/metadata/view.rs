@@ -130,7 +130,7 @@ impl View {
         self.lag.required.store(required, Ordering::Release);
     }
 
-    /// The other nodes that were slow to apply this node's latest change.
+    /// The other nodes that were slow to apply this node's latest change, or have reported a sick disk since.
     pub fn lagging_peers(&self) -> Arc<Vec<NodeId>> {
         self.lag.peers.load_full()
     }

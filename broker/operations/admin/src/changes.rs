@@ -25,7 +25,13 @@ impl Admin {
                 Refusal::NoParameter => Failure::refused(refusal.to_string()),
                 other => Failure::invalid(other.to_string()),
             }),
-            Err(_) => Err(Failure::unavailable()),
+            Err(_) => Err(match self.describe_sickness(self.directory.node()) {
+                Some(sickness) => {
+                    let text = format!("{sickness}. The change may have taken effect: ask another node");
+                    Failure::new(Cause::Unavailable, text)
+                }
+                None => Failure::unavailable(),
+            }),
         }))
     }
 

@@ -139,6 +139,7 @@ impl Admin {
         let (vhost, first) = (vhost.map(str::to_owned), first.cloned());
         let home = NodeIncarnation { node: self.directory.node(), incarnation: self.directory.incarnation() };
         let members: Vec<_> = self.nodes().into_keys().collect();
+        let lagging = self.view.lagging_peers();
         let (group_size, default_queue_type) = (self.info.reconciler.group_size, self.info.default_queue_type);
         let password_hashing = self.info.password_hashing;
         // A backup is restored as it was: a default length limit, for example, would drop its messages.
@@ -151,6 +152,7 @@ impl Admin {
                 vhost: vhost.as_deref(),
                 home,
                 members: &members,
+                lagging: &lagging,
                 group_size,
                 default_queue_type,
                 password_hashing,

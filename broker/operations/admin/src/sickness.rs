@@ -1,5 +1,7 @@
 //! What operators are told about a node whose disk is sick, and how such a node is drained.
 
+use std::sync::Arc;
+
 use warren_cluster::NodeId;
 use warren_machines::metadata::Change;
 
@@ -12,6 +14,11 @@ impl Admin {
     /// Whether this node's disk hangs, or is far slower than those of a majority.
     pub fn is_disk_sick(&self) -> bool {
         self.directory.is_sick(self.directory.node())
+    }
+
+    /// The other nodes that new queues should avoid, because their disks are slow or sick.
+    pub fn lagging_peers(&self) -> Arc<Vec<NodeId>> {
+        self.view.lagging_peers()
     }
 
     /// A sentence that names the node and the evidence against its disk. `None` if the disk is well.

@@ -299,8 +299,8 @@ async fn add_super_stream(admin: &Admin, request: &Request) -> Rows {
     let partitions = keys.into_iter().map(|key| (format!("{name}-{key}"), key)).collect();
     let (members, group_size) = admin.places();
     let nodes = (admin.own_id(), &members[..], group_size);
-    let change =
-        SuperStream { name: name.into(), partitions, arguments }.declaration(&admin.catalog(), &vhost.into(), nodes, 0);
+    let super_stream = SuperStream { name: name.into(), partitions, arguments };
+    let change = super_stream.declaration(&admin.catalog(), &vhost.into(), nodes, &admin.lagging_peers(), 0);
     admin.submit(change.map_err(|refusal| Failure::invalid(refusal.text))?).await
 }
 

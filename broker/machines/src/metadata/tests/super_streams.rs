@@ -6,7 +6,7 @@ fn a_super_stream_is_made_and_deleted_as_a_whole_or_not_at_all() {
     let declaration = |node: &Node, name: &str, partitions: &[&str]| {
         let partitions = partitions.iter().map(|name| ((*name).to_owned(), "key".to_owned())).collect();
         let new = SuperStream { name: name.into(), partitions, arguments: table(["x-queue-type=stream"]) };
-        new.declaration(node.catalog(), &vhost, (1, &[1], 1), 0).expect("the names are free")
+        new.declaration(node.catalog(), &vhost, (1, &[1], 1), &[], 0).expect("the names are free")
     };
     let (orders, Change::All(mut late)) =
         (declaration(&node, "orders", &["b", "a"]), declaration(&node, "late", &["c", "d"]))

@@ -197,12 +197,13 @@ impl Dormant {
         up.min_by_key(|node| (facts.drains(*node), *node != queue.preferred_leader())) == Some(facts.directory.node())
     }
 
-    /// How this node should report for the queue. While a comparison is due, no node begins or stops to.
+    /// How this node should report for the queue. While a comparison is due, no node begins or stops to. That does not
+    /// hold for a sick peer, which may not even know the queue yet.
     pub(super) fn wanted_listing(&self, queue: &Queue, facts: &Facts<'_>) -> Listing {
         match self.group.leader() {
             Some(leader) if leader == facts.directory.node() => Listing::Leader,
             Some(_) => Listing::None,
-            None if self.doubted(facts).next().is_some() => self.listing,
+            None if self.doubted(facts).any(|peer| !facts.directory.is_sick(peer)) => self.listing,
             None if !self.is_first(queue, facts) => Listing::None,
             None if facts.reaches_majority(self.group.members()) => Listing::Leader,
             None => Listing::StandIn,

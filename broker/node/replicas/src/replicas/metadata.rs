@@ -781,13 +781,7 @@ impl MetadataReplica {
             Inbound::Group(event) => self.shell.handle(event),
             Inbound::Raft { bytes, .. } => self.shell.handle(Event::Message(bytes)),
             Inbound::PeerLinkReset(node) => self.shell.handle(Event::PeerLinkReset(node)),
-            Inbound::DrainChanged(_) => {
-                self.shell.handle(self.setup.directory.sick_nodes_event());
-                if self.shell.core().must_give_way() {
-                    self.transfer_leadership();
-                }
-                self.answer_barriers();
-            }
+            Inbound::DrainChanged(node) => self.follow_sickness(node),
             Inbound::NodeLeaving(node) => drop(self.leaving.insert(node, 0)),
             Inbound::Batch { bytes, .. } => {
                 if self.role == Role::Leader {

@@ -76,7 +76,9 @@ impl Session {
     }
 
     pub(super) fn declare_store(&mut self, channel: ChannelId, name: &str) -> Step {
-        let placement = place_hidden_queue(&self.catalog(), self.id.node, &self.limits.members, self.limits.group_size);
+        let lagging = self.view.lagging_peers();
+        let placement =
+            place_hidden_queue(&self.catalog(), self.id.node, &self.limits.members, &lagging, self.limits.group_size);
         self.change(
             channel,
             Change::DeclareStore { vhost: self.vhost.clone(), name: name.into(), placement },

@@ -17,7 +17,7 @@ impl Session {
         }
         let (catalog, limits) = (self.catalog(), &self.limits);
         let nodes = (self.id.node, &limits.members[..], limits.group_size);
-        let change = new.declaration(&catalog, &self.vhost, nodes, limits.queues_max)?;
+        let change = new.declaration(&catalog, &self.vhost, nodes, &self.view.lagging_peers(), limits.queues_max)?;
         if let Change::All(changes) = &change
             && let Some(Change::DeclareExchange(exchange)) = changes.first()
         {

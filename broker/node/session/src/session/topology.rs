@@ -116,7 +116,9 @@ impl Session {
         self.count_declaration(&declare.arguments)?;
         if declare.kind.parse().is_ok_and(Kind::keeps_messages) {
             let limits = &self.limits;
-            declare.delays = Some(place_hidden_queue(&catalog, self.id.node, &limits.members, limits.group_size));
+            let lagging = self.view.lagging_peers();
+            declare.delays =
+                Some(place_hidden_queue(&catalog, self.id.node, &limits.members, &lagging, limits.group_size));
         }
         self.change(channel, Change::DeclareExchange(declare), Operation::Change)
     }

@@ -66,7 +66,8 @@ impl Admin {
         notes.extend(name_note);
         for store in selected.iter().flatten().filter(|queue| queue.role() == Role::Store) {
             let (members, size) = self.places();
-            let placement = place_hidden_queue(&self.view.catalog(), self.directory.node(), &members, size);
+            let lagging = self.view.lagging_peers();
+            let placement = place_hidden_queue(&self.view.catalog(), self.directory.node(), &members, &lagging, size);
             self.submit(Change::DeclareStore {
                 vhost: store.vhost.as_str().into(),
                 name: store.name.as_str().into(),

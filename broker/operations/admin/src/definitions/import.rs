@@ -27,6 +27,8 @@ pub(crate) struct Target<'a> {
     pub(super) vhost: Option<&'a str>,
     pub(super) home: NodeIncarnation,
     pub(super) members: &'a [NodeId],
+    /// The nodes that new queues avoid, because their disks are slow.
+    pub(super) lagging: &'a [NodeId],
     pub(super) group_size: usize,
     /// The queue type to use if neither the entry nor its vhost specifies one.
     pub(super) default_queue_type: Kind,
@@ -120,7 +122,7 @@ pub(super) fn plan(catalog: &Catalog, document: &Value, target: &Target<'_>) -> 
         new_queues: BTreeMap::new(),
         dangling_bindings: BTreeMap::new(),
         is_before_3_6: accounts::is_before_3_6(document),
-        placer: BulkPlacer::new(begun.clone()),
+        placer: BulkPlacer::new(begun.clone(), target.lagging),
         plan,
     };
     if let Some(first) = first.filter(|first| begun.vhost(&first.vhost).is_some()) {

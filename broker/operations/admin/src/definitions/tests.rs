@@ -78,6 +78,7 @@ impl World {
             vhost,
             home: HOME,
             members: &[1, 2, 3],
+            lagging: &[],
             group_size: 3,
             default_queue_type: Kind::Classic,
             password_hashing: Algorithm::Sha512,

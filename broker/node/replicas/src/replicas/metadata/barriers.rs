@@ -121,7 +121,7 @@ impl MetadataReplica {
                 from
             }
         };
-        self.setup.client.view().set_lagging(node, passed.lags);
+        self.setup.client.view().set_lagging(node, passed.lags || self.shell.core().is_sick(node));
         // A forwarded answer may be for an earlier incarnation's request with this number.
         if self.barriers.own.get(&passed.request).is_some_and(|waiting| waiting.barrier.index == passed.index) {
             self.barrier_passed(node, passed.request, &passed.grants);

@@ -139,6 +139,23 @@ impl MetadataReplica {
         catalog.nodes().any(|(node, known)| node == own && known.draining)
     }
 
+    /// Acts on the present state of the sick disks, after `node` has begun or ceased to hand its queues over.
+    pub(super) fn follow_sickness(&mut self, node: NodeId) {
+        let was_sick = self.shell.core().is_sick(node);
+        self.shell.handle(self.setup.directory.sick_nodes_event());
+
+        // New queues must avoid a sick node before it has missed a barrier.
+        let is_sick = self.shell.core().is_sick(node);
+        if node != self.setup.io.node && (is_sick || was_sick) {
+            self.setup.client.view().set_lagging(node, is_sick);
+        }
+
+        if self.shell.core().must_give_way() {
+            self.transfer_leadership();
+        }
+        self.answer_barriers();
+    }
+
     /// Transfers the leadership of the metadata's group away from a node that is sick or in maintenance mode, if another
     /// node can lead.
     pub(super) fn transfer_leadership(&mut self) {

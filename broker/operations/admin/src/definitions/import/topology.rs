@@ -66,9 +66,11 @@ impl Importer<'_> {
         validate_exchange(name, &vhost, &arguments).or_else(|refusal| entry.fault(refusal))?;
         exchange::validate_arguments(parsed, &arguments).or_else(|error| entry.fault(error))?;
         let matching = parsed.matching(&arguments);
-        let Target { home, members, group_size, .. } = *self.target;
+        let Target { home, members, lagging, group_size, .. } = *self.target;
         let declare = DeclareExchange {
-            delays: parsed.keeps_messages().then(|| place_hidden_queue(self.catalog, home.node, members, group_size)),
+            delays: parsed
+                .keeps_messages()
+                .then(|| place_hidden_queue(self.catalog, home.node, members, lagging, group_size)),
             vhost: vhost.as_str().into(),
             name: name.into(),
             kind: kind.to_owned(),

@@ -23,7 +23,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use warren_proto::node::DiskReport;
+use warren_proto::group::DiskReport;
 
 pub use self::write_times::{Sample, WriteTimes};
 use crate::NodeId;

@@ -11,7 +11,8 @@ use warren_cluster::disk_health::{Cluster, DiskHealth, Sample, Sickness};
 use warren_cluster::log::writer::{Request, Submit};
 use warren_directory::directory::Directory;
 use warren_machines::metadata::View;
-use warren_proto::node::{DiskReport, node_message::Kind};
+use warren_proto::group::DiskReport;
+use warren_proto::node::node_message::Kind;
 
 /// Watches this node's disk, and follows what the other nodes say about theirs.
 pub struct DiskWatch {

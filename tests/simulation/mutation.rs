@@ -425,7 +425,8 @@ impl Mutation {
             Self::EndsWithDeadLetters => 38,
             Self::SkipsCorrupt => 1321,
             Self::DeniesCopies => 14,
-            Self::TrustsAbsentCopies => 57,
+            Self::TrustsAbsentCopies => 67,
+            Self::MissesDeadline => 34,
             Self::KeepsDeadSessions => 16,
             Self::KeepsOldCopy => 27,
             Self::TrustsDamagedBody => 33,
@@ -439,7 +440,8 @@ impl Mutation {
             | Self::NeverConfirmsCopies
             | Self::ConfirmsLostLog
             | Self::DiscardsUnmarked => crate::world::space::SEEDS.start,
-            Self::IgnoresRunningWrite | Self::ClaimsQuickDisk | Self::FollowsSickLeader | Self::KeepsStuckClients => {
+            Self::ClaimsQuickDisk => crate::world::sickness::SEEDS.start + 33,
+            Self::IgnoresRunningWrite | Self::FollowsSickLeader | Self::KeepsStuckClients => {
                 crate::world::sickness::SEEDS.start
             }
             Self::FailsOpen | Self::NeverRevokes | Self::ExtendsTokens | Self::LosesAnswers | Self::KeepsConsumers => {

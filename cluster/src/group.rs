@@ -105,9 +105,9 @@ const QUICK_ENTRIES_MAX: u64 = 8;
 pub struct GroupCore<M: Machine> {
     group: GroupId,
     node: NodeId,
-    /// The voters, ascending. Empty if this replica does not know them yet.
+    /// The voters, in no fixed order. Empty if this replica does not know them yet.
     members: Vec<NodeId>,
-    /// The learners, ascending.
+    /// The learners, in no fixed order.
     learners: Vec<NodeId>,
     /// An upper bound for the index of the last applied membership change.
     last_change_index: u64,

@@ -265,7 +265,8 @@ impl World {
         self.copy_store(id, has_forgotten, &[]);
     }
 
-    fn copy_store(&mut self, id: NodeId, has_forgotten: bool, given_up: &[Copies]) {
+    /// Gives a node that is down a copy of what can be read from its store, and starts it.
+    pub(crate) fn copy_store(&mut self, id: NodeId, has_forgotten: bool, given_up: &[Copies]) {
         self.say(|| format!("node {id} replaces its store; it may have forgotten: {has_forgotten}"));
         let Some(node) = self.nodes.get_mut(&id) else { return };
         let is_old = node.store.has_forgotten.load(Ordering::Relaxed) && !has_forgotten;

@@ -40,6 +40,8 @@ pub(crate) struct Store {
     pub(crate) broken: AtomicBool,
     /// The store is an old copy, so the node may report damage.
     pub(crate) has_forgotten: AtomicBool,
+    /// All batches that the store has, oldest first. `None` unless [`Store::keep_history`] was called.
+    history: Mutex<Option<Vec<Vec<Write>>>>,
 }
 
 impl Store {
@@ -53,7 +55,29 @@ impl Store {
             delays_reads: AtomicBool::new(false),
             broken: AtomicBool::new(false),
             has_forgotten: AtomicBool::new(false),
+            history: Mutex::new(None),
         })
+    }
+
+    /// Makes a store that is still empty remember its batches.
+    pub(crate) fn keep_history(&self) {
+        *self.history.lock().expect("one thread") = Some(Vec::new());
+    }
+
+    /// The batches that the store has, oldest first. Empty if it does not remember them.
+    pub(crate) fn history(&self) -> Vec<Vec<Write>> {
+        self.history.lock().expect("one thread").clone().unwrap_or_default()
+    }
+
+    /// A store that has all batches of the history but those in `gap`.
+    pub(crate) fn without_writes(&self, gap: Range<usize>) -> Arc<Self> {
+        let new = Self::new(self.mutation);
+        for (number, batch) in self.history().iter().enumerate() {
+            if !gap.contains(&number) {
+                new.memory.write(batch, true).expect("the device works");
+            }
+        }
+        new
     }
 
     pub(crate) fn memory(&self) -> &MemoryStore {
@@ -77,10 +101,26 @@ impl Store {
     pub(crate) fn salvaged(&self, has_forgotten: bool, given_up: &[Copies]) -> (Arc<Self>, salvage::Copied) {
         let new = Self::new(self.mutation);
         let keeps = |group, entry: &Stripped| !copies::include(given_up, group, entry.entry.index);
-        let copied = salvage::copy(&self.memory, &new.memory, has_forgotten, &keeps).expect("the device works");
+        let trusts_terms = has_forgotten && self.mutation == Some(Mutation::TrustsStoredTerms);
+        let copied = salvage::copy(&self.memory, &new.memory, has_forgotten && !trusts_terms, &keeps);
+        let mut copied = copied.expect("the device works");
+        if trusts_terms {
+            new.take_votes();
+            copied.has_all_replicas = false;
+        }
         let held = new.memory.references().into_iter().map(|(_, body)| body);
         new.lacking.get_or_init(|| held.filter(|body| !new.memory.has_body(body)).collect());
         (new, copied)
+    }
+
+    /// Marks all replicas as the copy of a store that has forgotten writes does.
+    fn take_votes(&self) {
+        for group in self.memory.groups().expect("a healthy store") {
+            let mut state = self.memory.state(group).expect("a healthy store").expect("a group has a state");
+            state.may_have_lost_log = true;
+            state.is_salvaged = !state.removed;
+            self.memory.write(&[Write::State { group, state }], true).expect("a healthy store");
+        }
     }
 
     /// Removes a random entry that is neither in a snapshot nor the last of its log. Returns its group and index.
@@ -122,6 +162,10 @@ impl Store {
 
     /// Reopens the store after a crash. `kept` is the number of unsynced write batches that survive.
     pub(crate) fn reopen(&self, kept: usize) {
+        if let Some(history) = &mut *self.history.lock().expect("one thread") {
+            let undone = self.memory.unsynced() - kept;
+            history.truncate(history.len() - undone);
+        }
         self.memory.crash_keeping(kept);
         self.broken.store(false, Ordering::Relaxed);
         if !matches!(self.mutation, Some(Mutation::ForgetsVote | Mutation::ForgetsTail | Mutation::ForgetsCluster)) {
@@ -237,6 +281,10 @@ impl LogStore for Store {
         self.volume.admit(&self.memory, &writes, sync)?;
         self.memory
             .write_spoiled(&writes, sync, |changes| self.mutation.iter().for_each(|bug| bug.spoil_bodies(changes)))?;
+        if let Some(history) = &mut *self.history.lock().expect("one thread") {
+            history.push(writes);
+        }
+
         // No client would notice a leak, and a repair would hide a loss.
         let (references, stored) = (self.memory.references(), BTreeSet::from_iter(self.memory.bodies()));
         let held = BTreeSet::from_iter(references.iter().map(|(_, body)| *body));

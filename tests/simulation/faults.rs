@@ -54,6 +54,7 @@ impl World {
             faults.holes,
             faults.read_errors,
             faults.restores,
+            faults.gaps,
         ];
         let sum: u64 = kinds.iter().sum();
         if sum == 0 {
@@ -158,6 +159,7 @@ impl World {
             11 => self.move_queue(id),
             12 => self.rot(id),
             15 => self.fail_reads(id),
+            17 => self.make_gap(id),
             _ if !self.is_whole() || !self.may_calm() => {}
             13 => self.copy_or_restore(id),
             14 => self.make_hole(id),

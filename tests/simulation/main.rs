@@ -261,6 +261,16 @@ fn random_seeds_with_finite_disks_violate_no_invariant() {
     assert!(done < 20 || (sum.catch_ups > 0 && sum.discarded_logs > 0), "no node has lacked room for a snapshot");
 }
 
+/// Runs a fifth as many seeds, or for a fifth of the time.
+#[test]
+fn random_seeds_with_gaps_in_stores_violate_no_invariant() {
+    let (first, count, limit) = wanted_seeds();
+    let (done, violations, sum) = seeds(world::gaps::SEEDS.start + first, count.div_ceil(5), limit / 5);
+    println!("with gaps in stores: {done} runs, {} gaps, {} repairs", sum.gaps, sum.repairs);
+    assert!(violations.is_empty(), "{violations:?}");
+    assert!(done < 20 || sum.gaps > 0, "no store has lost a write");
+}
+
 /// Runs a third as many seeds, or for a third of the time.
 #[test]
 fn random_seeds_with_devices_violate_no_invariant() {

@@ -27,6 +27,7 @@ pub(crate) const REGRESSIONS: &[(&str, u64)] = &[
     ("an entry is put together from damaged copies", 22_000_285),
     ("a node without room gives up its entries", 24_000_175),
     ("all nodes start from copies of their volumes", 227),
+    ("a salvaged replica applies its addition", 900_000_000_317),
     ("a local reader goes on at the leader", 1),
 ];
 

@@ -12,6 +12,7 @@ use warren_directory::directory::{Inbound, SessionEvent};
 use warren_machines::base::AnyMachine;
 use warren_machines::metadata::{self, GROUP};
 use warren_mqtt::codec::{Code, Packet, Qos};
+use warren_proto::queue::ClockLag;
 use warren_proto::record::{
     BATCH_HEADER_LEN, Batch, BatchWriter, Command, Events, Exit, NumberRange, Outcome, SessionId, batches, system,
 };
@@ -116,6 +117,8 @@ pub(crate) enum Mutation {
     ConfirmsLostLog,
     /// A replica discards its log without the mark of a lost log.
     DiscardsUnmarked,
+    /// The copy of a store with a gap in its writes keeps the entries whose terms it cannot know.
+    TrustsStoredTerms,
     /// A hole in a log is read as an empty entry.
     FillsHoles,
     /// The entries of messages that are gone stay on the disk.
@@ -228,6 +231,8 @@ pub(crate) enum Mutation {
     NeverFollows,
     /// A node takes its own clock for the agreed time until a majority has another.
     TrustsOwnClock,
+    /// A queue's log says that its time does not lag, so that its next leader jumps to the agreed time.
+    ForgetsLag,
     /// A message group in strict order lets a second message go.
     ReleasesSuccessor,
     /// A queue forgets de-duplication keys before their time.
@@ -248,7 +253,7 @@ pub(crate) enum Mutation {
     SkipsLocally,
 }
 
-pub(crate) const ALL: [Mutation; 110] = [
+pub(crate) const ALL: [Mutation; 112] = [
     Mutation::NeverSyncs,
     Mutation::ForgetsVote,
     Mutation::ForgetsTail,
@@ -294,6 +299,7 @@ pub(crate) const ALL: [Mutation; 110] = [
     Mutation::NeverConfirmsCopies,
     Mutation::ConfirmsLostLog,
     Mutation::DiscardsUnmarked,
+    Mutation::TrustsStoredTerms,
     Mutation::FillsHoles,
     Mutation::KeepsLog,
     Mutation::ClosesEarly,
@@ -350,6 +356,7 @@ pub(crate) const ALL: [Mutation; 110] = [
     Mutation::NeverDefersAcks,
     Mutation::NeverFollows,
     Mutation::TrustsOwnClock,
+    Mutation::ForgetsLag,
     Mutation::ReleasesSuccessor,
     Mutation::ForgetsKeys,
     Mutation::ConfusesKeys,
@@ -458,6 +465,8 @@ impl Mutation {
             Self::AnswersCommitAtOnce => crate::client::stomp::FIRST_SEED + 8,
             Self::CommitsAbort => crate::client::stomp::FIRST_SEED,
             Self::TrustsOwnClock => crate::world::Scenario::FIRST_CLOCKS_SEED + 6,
+            Self::ForgetsLag => crate::world::Scenario::FIRST_CLOCKS_SEED + 8,
+            Self::TrustsStoredTerms => crate::world::gaps::SEEDS.start,
             Self::FailsSingleIds => crate::client::stream::FIRST_SEED + 3,
             Self::ForgetsProducer | Self::SkipsStepDown | Self::SkipsLocally => crate::client::stream::FIRST_SEED,
             _ => 1,
@@ -538,8 +547,20 @@ impl Mutation {
         *command = Some(change.encode(request));
     }
 
-    /// The command with which this mutation removes a queue's dead letters.
-    pub(crate) fn spoil_dead_letters(self, machine: &AnyMachine) -> Option<Bytes> {
+    /// Whether [`Mutation::forged_command`] follows this message to a queue's replica.
+    pub(crate) fn forges_after(self, message: &Inbound) -> bool {
+        match self {
+            Self::DropsDeadLetters | Self::EndsWithDeadLetters => matches!(message, Inbound::DeadLetterEvent(..)),
+            Self::ForgetsLag => matches!(message, Inbound::Batch { .. }),
+            _ => false,
+        }
+    }
+
+    /// The command with which this mutation removes a queue's dead letters, or its lag.
+    pub(crate) fn forged_command(self, machine: &AnyMachine) -> Option<Bytes> {
+        if self == Self::ForgetsLag {
+            return Some(system(&Command::ClockLag(ClockLag { lag_ms: Some(0) })));
+        }
         let drops = self == Self::DropsDeadLetters || (self == Self::EndsWithDeadLetters && machine.stats().ended);
         let all =
             || system(&Command::RemoveDeadLetters(Exit::DeadLettered, vec![NumberRange { first: 1, len: u32::MAX }]));

@@ -579,10 +579,10 @@ impl NodeProcess {
                 }
                 let ends = matches!(message, Inbound::Stop { .. } | Inbound::Retire(_));
                 if let Some(replica) = self.queues.get_mut(&group) {
-                    let mutation = self.mutation.filter(|_| matches!(message, Inbound::DeadLetterEvent(..)));
+                    let mutation = self.mutation.filter(|bug| bug.forges_after(&message));
                     replica.handle(message, wall_ms)?;
                     if let Some(command) =
-                        mutation.and_then(|bug| bug.spoil_dead_letters(replica.replica()?.core().machine()))
+                        mutation.and_then(|bug| bug.forged_command(replica.replica()?.core().machine()))
                     {
                         replica.handle(Inbound::batch(self.io.node, command), wall_ms)?;
                     }

@@ -80,6 +80,8 @@ pub(crate) struct Faults {
     pub(crate) read_errors: u64,
     /// All nodes start from stores that may have forgotten.
     pub(crate) restores: u64,
+    /// Synced writes vanish from the middle of a store.
+    pub(crate) gaps: u64,
     pub(crate) lost: u64,
     pub(crate) doubled: u64,
     pub(crate) late: u64,
@@ -216,6 +218,7 @@ impl Options {
             holes: 0,
             read_errors: 0,
             restores: 0,
+            gaps: 0,
             lost: some(random, 40, 400),
             doubled: some(random, 40, 400),
             late: some(random, 40, 400),

@@ -40,6 +40,8 @@ pub(crate) struct Summary {
     pub(crate) old_copies: u64,
     /// Entries that were removed from the middle of a log.
     pub(crate) holes: u64,
+    /// Stores that have lost writes from their middle.
+    pub(crate) gaps: u64,
     /// Nodes that found out that their store was an old copy.
     pub(crate) found_forgotten: u64,
     /// Reads that were performed in place of the reader threads.
@@ -106,6 +108,7 @@ impl Summary {
         self.rots += other.rots;
         self.old_copies += other.old_copies;
         self.holes += other.holes;
+        self.gaps += other.gaps;
         self.found_forgotten += other.found_forgotten;
         self.repairs += other.repairs;
         self.lost_entries += other.lost_entries;

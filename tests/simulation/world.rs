@@ -37,6 +37,7 @@ mod counts;
 mod dormancy;
 mod features;
 mod foreign;
+pub(crate) mod gaps;
 mod joining;
 mod poison;
 mod reads;

@@ -18,6 +18,7 @@
 //! - A replica leaves the log-loss state (see [`super::log_loss`]) when it applies its own addition, unless that
 //!   addition was decided for an earlier replica: it then has everything that was committed before. Until then it is
 //!   not promoted, because a few voters with log loss would block all commits, including their own readmission.
+//!   A [salvaged](super::salvage) replica can have its addition in its old log, so only a readmission ends that state.
 //!
 //! Each membership change also lists the previous members. So a replica that started without knowing the members learns
 //! them from the first such entry, or from a snapshot.
@@ -267,9 +268,14 @@ impl<M: Machine> GroupCore<M> {
             !is_void && change.node_id == self.node && change.get_change_type() != ConfChangeType::RemoveNode;
         let since = self.raw.store().state.placement_epoch.max(self.options.added_since_epoch);
         if is_added && change.id > 0 && change.id >= since && self.may_have_lost_log() {
-            // This entry adds this replica, not an earlier one on the same node. Having applied it, the replica holds
-            // everything that was committed before.
-            self.clear_log_loss();
+            if self.raw.store().state.is_salvaged {
+                // The replica may have applied this entry before, and acknowledged later ones that it has forgotten.
+                tracing::debug!(group = self.group, "a salvaged replica applies its addition, and gets no vote by it");
+            } else {
+                // This entry adds this replica, not an earlier one on the same node. Having applied it, the replica
+                // holds everything that was committed before.
+                self.clear_log_loss();
+            }
         }
         // Persist the commit index before the change is acted on: see the module's invariants.
         let state = &mut self.raw.mut_store().state;

@@ -269,7 +269,7 @@ impl<M: Machine> GroupCore<M> {
         let has_advanced = self.continue_download(&mut repair, &mut writes, out)?
             || match repair.lacks_machine {
                 true => self.find_snapshot(&mut repair, &mut writes, out)?,
-                false => self.repair_entries(&mut repair, &mut writes)?,
+                false => self.repair_entries(&mut repair, &mut writes, out)?,
             };
         if has_advanced {
             repair.wanted.clear();
@@ -322,11 +322,12 @@ impl<M: Machine> GroupCore<M> {
     }
 
     /// Reads the next unverified entries, and notes those that fail. The unverified range then begins with the first.
-    fn verify(&mut self, repair: &mut Repair) -> Result<(), Error> {
+    fn verify(&mut self, repair: &mut Repair, out: &mut Vec<Effect<M::Effect>>) -> Result<(), Error> {
         let state = &self.raw.store().state;
         let (start, compacted) = (state.unverified_start, state.compacted_index);
-        let live = self.machine.live().into_iter().map(|range| range.start..range.end.min(compacted + 1));
-        let needed = live.chain(std::iter::once(compacted + 1..u64::MAX));
+        let live = self.machine.live();
+        let compacted_live = live.iter().map(|range| range.start..range.end.min(compacted + 1));
+        let needed = compacted_live.chain(std::iter::once(compacted + 1..u64::MAX));
         let (mut next, mut bytes) = (start, 0);
         for index in needed.flat_map(|range| range.start.max(start)..range.end) {
             next = index;
@@ -349,6 +350,10 @@ impl<M: Machine> GroupCore<M> {
             repair.wanted.insert(index, fault);
             self.suspect(index..index + 1 + NEIGHBOURS);
         }
+        if self.raw.store().state.is_salvaged {
+            self.remove_again(gaps(start..next.min(compacted + 1), &live), out);
+        }
+
         let state = &mut self.raw.mut_store().state;
         state.unverified_start = repair.wanted.keys().next().copied().unwrap_or(next);
         if state.unverified_start >= state.unverified_end {
@@ -357,10 +362,31 @@ impl<M: Machine> GroupCore<M> {
         Ok(())
     }
 
+    /// Removes what is stored in `ranges`, which compaction has passed. A store that has forgotten writes may have forgotten
+    /// such a removal, and no later one would cover it.
+    fn remove_again(&self, mut ranges: Vec<Range<u64>>, out: &mut Vec<Effect<M::Effect>>) {
+        let store = self.raw.store().store();
+        let generation = self.raw.store().state.generation;
+        // Most ranges are empty, and removing a wide one would slow down the store's reads for nothing.
+        ranges.retain(|range| {
+            let first = store.stripped_entries(self.group, generation, range.clone(), 0);
+            !first.is_ok_and(|entries| entries.is_empty())
+        });
+        if !ranges.is_empty() {
+            let writes = vec![Write::Remove { group: self.group, generation, ranges }];
+            out.push(Effect::Write { writes, sync: false, number: None });
+        }
+    }
+
     /// Repairs the wanted entries in their order, as far as the peers' answers allow. Returns whether it has advanced.
-    fn repair_entries(&mut self, repair: &mut Repair, writes: &mut Vec<Write>) -> Result<bool, Error> {
+    fn repair_entries(
+        &mut self,
+        repair: &mut Repair,
+        writes: &mut Vec<Write>,
+        out: &mut Vec<Effect<M::Effect>>,
+    ) -> Result<bool, Error> {
         if repair.wanted.is_empty() {
-            self.verify(repair)?;
+            self.verify(repair, out)?;
         }
         let (group, generation) = (self.group, self.raw.store().state.generation);
         let mut has_advanced = repair.wanted.is_empty();

@@ -52,6 +52,8 @@ pub(crate) enum Scenario {
     Dormancy,
     /// Disks are finite, and a node stays away for long. What is kept for it must hold up nobody.
     Space,
+    /// Stores lose synced writes from their middle, among random faults.
+    Gaps,
     /// A light load, and no fault. A message must cost one entry.
     Counts,
     /// Nodes start with wrong clocks. No message may expire or fall due early.
@@ -69,6 +71,7 @@ impl Scenario {
             _ if seed >= Self::FIRST_CLOCKS_SEED => Some(Self::Clocks),
             _ if seed >= crate::logins::FIRST_SEED => None,
             _ if super::space::SEEDS.contains(&seed) => Some(Self::Space),
+            _ if super::gaps::SEEDS.contains(&seed) => Some(Self::Gaps),
             _ if sickness::SEEDS.contains(&seed) => Some(Self::Sickness),
             (None, _) if crate::number("SIMULATION_FEATURES").is_some() => Some(Self::Features),
             (None, _) if crate::number("SIMULATION_LEASES").is_some() => Some(Self::MissedBinding),
@@ -108,6 +111,9 @@ impl Scenario {
     pub(crate) fn run(self, seed: u64, mutation: Option<Mutation>, verbose: bool) -> Result<Summary, Violation> {
         if matches!(self, Self::Features) {
             return super::features::run(seed, mutation, verbose);
+        }
+        if matches!(self, Self::Gaps) {
+            return super::gaps::run(seed, mutation, verbose);
         }
         if matches!(self, Self::Clocks) {
             // The options of such high seeds would have clients of other protocols.

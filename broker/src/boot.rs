@@ -28,6 +28,7 @@ use self::node::Node;
 use crate::process::terminated;
 use crate::{cluster_port, protocols, renewal, startup};
 
+mod corrections;
 mod data;
 mod node;
 mod rebuild;

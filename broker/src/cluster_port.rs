@@ -33,6 +33,7 @@ pub(crate) fn identity(config: &Config, incarnation: u64, data_dir_id: u64) -> I
         versions: versions(),
         secret: secret(&config.cluster),
         now_ms: clock::own_ms,
+        clock_opinion: || clock::OFFSET.opinion(),
     }
 }
 

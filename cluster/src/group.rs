@@ -146,6 +146,9 @@ pub struct GroupCore<M: Machine> {
     /// Peers whose node is not reachable.
     unreachable: Vec<NodeId>,
     sick: sickness::Sick,
+    /// How many appends have followed the one that began the last term in the log; at most, if that was before this replica
+    /// was opened.
+    appends_in_term: u64,
     /// Whether the commit index may be ahead of the stored one.
     has_unstored_commit: bool,
     /// For each peer with an unacknowledged snapshot, the snapshot's index.
@@ -394,6 +397,23 @@ impl<M: Machine> GroupCore<M> {
         self.clock(now_ms).lag_ms(self.options.clock_offset.get())
     }
 
+    /// How far the agreed time has jumped forward since the last entry. 0 if the log is empty.
+    pub fn unlogged_correction_ms(&self) -> u64 {
+        if self.last_time_ms == 0 {
+            return 0;
+        }
+        let agreed_ms = self.last_time_ms.saturating_add(self.machine.stamp().lag_ms.unwrap_or(0));
+        self.options.clock_offset.corrected_ms(agreed_ms) - agreed_ms
+    }
+
+    /// How far the agreed time is ahead of the group's time, which is negative if that is ahead. `None` while the nodes
+    /// agree on no time.
+    pub fn to_agreed_time_ms(&mut self, now_ms: u64) -> Option<i64> {
+        let clock = self.clock(now_ms);
+        let lag_ms = clock.lag_ms(self.options.clock_offset.get())?;
+        Some(lag_ms.cast_signed().saturating_sub_unsigned(clock.ahead_ms()))
+    }
+
     /// Lets the group's time jump to the agreed time. Nothing may depend on it, in the machine or on its way there.
     pub fn end_clock_lag(&mut self) {
         assert_eq!(self.in_flight(), 0, "an entry that is not applied may set a deadline");
@@ -404,7 +424,10 @@ impl<M: Machine> GroupCore<M> {
     /// The group's clock. It starts when a leader first reads it.
     fn clock(&mut self, now_ms: u64) -> Clock {
         let offset = self.options.clock_offset.get();
-        let start = || Clock::start(now_ms, offset, self.last_time_ms, self.machine.stamp().lag_ms);
+        let start = || {
+            let lag_ms = self.machine.stamp().lag_ms.map(|lag_ms| lag_ms.saturating_add(self.unlogged_correction_ms()));
+            Clock::start(now_ms, offset, self.last_time_ms, lag_ms)
+        };
         let clock = self.clock.unwrap_or_else(start).at(now_ms, offset);
         if self.role == Role::Leader {
             self.clock = Some(clock);

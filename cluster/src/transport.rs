@@ -65,6 +65,8 @@ pub struct Identity {
     pub secret: Secret,
     /// Reads this node's clock, in milliseconds since 1970.
     pub now_ms: fn() -> u64,
+    /// Reads what this node holds of the cluster's time.
+    pub clock_opinion: fn() -> warren_proto::group::ClockOpinion,
 }
 
 /// The cluster secret. Never shown, never sent.

@@ -202,6 +202,9 @@ fn nothing_expires_early_while_clocks_disagree_or_when_they_agree_again() {
             }
         }
         expires_without_a_third_node(&cluster, &format!("clocks.brief.{round}"));
+        let backup = cluster.path(1).join("backup").display().to_string();
+        let refused = cluster.ctl(1, &["backup", &backup]);
+        assert!(refused.as_ref().is_err_and(|error| error.contains("clocks do not agree")), "{refused:?}");
 
         clocks.spawn(&mut cluster, 2);
         cluster.await_healthy();
@@ -214,6 +217,67 @@ fn nothing_expires_early_while_clocks_disagree_or_when_they_agree_again() {
             connection.close(PATIENCE).expect("a whole cluster serves");
         }
     }
+    cluster.finish();
+}
+
+#[test]
+fn nothing_expires_early_when_all_clocks_were_behind_and_are_set_right() {
+    let (mut cluster, clocks) = cluster();
+    let queue = "clocks.corrected";
+    declare(&cluster, &[(queue, "quorum")]);
+    let assert_kept = |cluster: &Cluster, messages, when: &str| {
+        let mut connection = Connection::open(&cluster.address(0), PATIENCE).expect("a whole cluster serves");
+        let counted = connection.declare(queue, "quorum", PATIENCE).expect("a whole cluster serves");
+        assert_eq!(counted.messages, messages, "{when}");
+        connection.close(PATIENCE).expect("a whole cluster serves");
+    };
+
+    // Each clock is set while its node is down, so only the other nodes can tell it that no time has passed.
+    publish_for(&cluster, 0, queue, HOUR);
+    for node in 0..NODES {
+        cluster.kill(node);
+        clocks.set(node, 2 * HOUR);
+        clocks.spawn(&mut cluster, node);
+        cluster.await_healthy();
+    }
+    publish_for(&cluster, 0, queue, HOUR);
+    assert_kept(&cluster, 2, "after a rolling restart");
+
+    // The clocks are set while the nodes run, so each has seen that itself.
+    for node in 0..NODES {
+        clocks.set(node, 4 * HOUR);
+    }
+    cluster.stop_all();
+    for node in 0..NODES {
+        clocks.spawn(&mut cluster, node);
+    }
+    cluster.await_healthy();
+    publish_for(&cluster, 0, queue, HOUR);
+    assert_kept(&cluster, 3, "after a stop of all nodes");
+    expires(&cluster, 0);
+    cluster.finish();
+}
+
+#[test]
+fn a_node_whose_clock_is_behind_runs_its_share_of_the_shovels() {
+    const SHOVELS: usize = 9;
+    let (mut cluster, clocks) = cluster();
+    cluster.kill(0);
+    clocks.set(0, -2 * HOUR);
+    clocks.spawn(&mut cluster, 0);
+    cluster.await_healthy();
+
+    let shovel =
+        r#"{"src-uri":"amqp://","src-exchange":"amq.fanout","dest-uri":"amqp://","dest-exchange":"amq.topic"}"#;
+    for number in 0..SHOVELS {
+        let name = format!("shovel-{number}");
+        cluster.ctl(1, &["set_parameter", "shovel", &name, shovel]).expect("a whole cluster serves");
+    }
+    await_some("all shovels run", PATIENCE, || {
+        let rows = cluster.rows(1, &["shovel_status"])?;
+        let running = rows.iter().filter(|row| row["state"] == "running").count();
+        if running == SHOVELS { Ok(()) } else { Err(format!("{rows:?}")) }
+    });
     cluster.finish();
 }
 

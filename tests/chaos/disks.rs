@@ -191,6 +191,27 @@ fn a_node_whose_disk_is_full_starts_again_when_there_is_space() {
 }
 
 #[test]
+fn a_node_without_room_deletes_its_old_stores_and_starts() {
+    let (mut cluster, disks) = cluster(&[0], &[]);
+    cluster.kill(0);
+    let data = cluster.data(0);
+    let unfinished = data.join("log.new");
+    let copied = data.join("set-aside/1");
+    for store in [&unfinished, &copied] {
+        fs::create_dir_all(store).expect("a data directory");
+        fs::write(store.join("000001.sst"), vec![1; 40 << 20]).expect("the disk has room");
+    }
+    fs::write(copied.join("COPIED"), "").expect("the disk has room");
+    fs::remove_file(data.join("reserve")).expect("a node has a reserve");
+    disks[0].fill(0);
+
+    cluster.start_node(0);
+    cluster.await_healthy();
+    assert!(!unfinished.exists() && !copied.exists(), "{}", cluster.tail(0));
+    end(cluster, disks);
+}
+
+#[test]
 fn a_disk_that_breaks_stops_its_node() {
     one_fails("broken", &[], "the node stops: its store failed", |_, disk| disk.shut_down(), |(), disk| disk.replug());
 }

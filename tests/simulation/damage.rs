@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 
+use warren_cluster::group::salvage::Copied;
 use warren_cluster::group::{self, Event as GroupEvent};
 use warren_cluster::log::bodies::{BodyKey, Holder};
 use warren_cluster::log::memory::{MemoryStore, Record};
@@ -266,9 +267,9 @@ impl World {
     }
 
     /// Gives a node that is down a copy of what can be read from its store, and starts it.
-    pub(crate) fn copy_store(&mut self, id: NodeId, has_forgotten: bool, given_up: &[Copies]) {
+    pub(crate) fn copy_store(&mut self, id: NodeId, has_forgotten: bool, given_up: &[Copies]) -> Copied {
         self.say(|| format!("node {id} replaces its store; it may have forgotten: {has_forgotten}"));
-        let Some(node) = self.nodes.get_mut(&id) else { return };
+        let Some(node) = self.nodes.get_mut(&id) else { return Copied::default() };
         let is_old = node.store.has_forgotten.load(Ordering::Relaxed) && !has_forgotten;
         let (store, copied) = node.store.salvaged(has_forgotten, given_up);
         store.has_forgotten.store(is_old, Ordering::Relaxed);
@@ -281,5 +282,6 @@ impl World {
         if !std::mem::replace(&mut node.starting, true) {
             self.after(50_000, Event::Start(id));
         }
+        copied
     }
 }

@@ -233,6 +233,8 @@ pub(crate) enum Mutation {
     TrustsOwnClock,
     /// A queue's log says that its time does not lag, so that its next leader jumps to the agreed time.
     ForgetsLag,
+    /// A node that starts learns nothing about a correction of the time from its peers or from its disk.
+    MissesCorrection,
     /// A message group in strict order lets a second message go.
     ReleasesSuccessor,
     /// A queue forgets de-duplication keys before their time.
@@ -253,7 +255,7 @@ pub(crate) enum Mutation {
     SkipsLocally,
 }
 
-pub(crate) const ALL: [Mutation; 112] = [
+pub(crate) const ALL: [Mutation; 113] = [
     Mutation::NeverSyncs,
     Mutation::ForgetsVote,
     Mutation::ForgetsTail,
@@ -357,6 +359,7 @@ pub(crate) const ALL: [Mutation; 112] = [
     Mutation::NeverFollows,
     Mutation::TrustsOwnClock,
     Mutation::ForgetsLag,
+    Mutation::MissesCorrection,
     Mutation::ReleasesSuccessor,
     Mutation::ForgetsKeys,
     Mutation::ConfusesKeys,
@@ -466,6 +469,7 @@ impl Mutation {
             Self::CommitsAbort => crate::client::stomp::FIRST_SEED,
             Self::TrustsOwnClock => crate::world::Scenario::FIRST_CLOCKS_SEED + 6,
             Self::ForgetsLag => crate::world::Scenario::FIRST_CLOCKS_SEED + 8,
+            Self::MissesCorrection => crate::world::Scenario::FIRST_CLOCKS_SEED,
             Self::TrustsStoredTerms => crate::world::gaps::SEEDS.start,
             Self::FailsSingleIds => crate::client::stream::FIRST_SEED + 3,
             Self::ForgetsProducer | Self::SkipsStepDown | Self::SkipsLocally => crate::client::stream::FIRST_SEED,
@@ -559,7 +563,7 @@ impl Mutation {
     /// The command with which this mutation removes a queue's dead letters, or its lag.
     pub(crate) fn forged_command(self, machine: &AnyMachine) -> Option<Bytes> {
         if self == Self::ForgetsLag {
-            return Some(system(&Command::ClockLag(ClockLag { lag_ms: Some(0) })));
+            return Some(system(&Command::ClockLag(ClockLag { lag_ms: Some(0), follows_correction: false })));
         }
         let drops = self == Self::DropsDeadLetters || (self == Self::EndsWithDeadLetters && machine.stats().ended);
         let all =

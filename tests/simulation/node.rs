@@ -17,6 +17,7 @@ use warren_cluster::transport::{Peer, PeerState, Transport};
 use warren_cluster::version::{self, Versions};
 use warren_cluster::{GroupId, NodeId};
 use warren_directory::alarms::{Alarms, Bounds, Watermark};
+use warren_directory::clock;
 use warren_directory::directory::{Directory, Inbound, SessionEvent};
 use warren_directory::mailbox::Mailbox as _;
 use warren_directory::metadata::MetadataClient;
@@ -25,6 +26,7 @@ use warren_machines::client::ChannelId;
 use warren_machines::metadata::{
     AddUser, Bootstrap, Catalog, Change, GROUP, NodeIncarnation, Outcome, View, recovery_epoch_of,
 };
+use warren_proto::group::Correction;
 use warren_proto::node::{AdminForward, AdminRows};
 use warren_proto::record::SessionId;
 use warren_replicas::disk_watch::DiskWatch;
@@ -84,6 +86,8 @@ pub(crate) struct Node {
     pub(crate) process: Option<NodeProcess>,
     /// Offset of the node's wall clock from simulated time.
     pub(crate) skew_ms: i64,
+    /// The correction of the time that the node has stored.
+    pub(crate) correction: Correction,
     /// The node is frozen until this time.
     pub(crate) frozen_until_us: u64,
     /// The node does not start before this time.
@@ -253,8 +257,9 @@ impl NodeProcess {
         } else {
             SharedClockOffset::default()
         };
+        let memory = clock::Memory { correction: node.correction, wall_clock_set: None };
         let directory = Directory::new(own, view.clone(), transport.clone()).with_bounds(options.bounds);
-        let directory = Arc::new(directory.with_clock_offset(clock_offset.clone()));
+        let directory = Arc::new(directory.with_clock(clock_offset.clone(), memory));
         let io = Io {
             node: id,
             incarnation,
@@ -313,7 +318,7 @@ impl NodeProcess {
             down_after_ticks: options.down_after_ticks,
             options: GroupOptions { skipped_entries: node.skipped_entries.clone(), ..group.clone() },
         };
-        let metadata = MetadataReplica::open(setup)?;
+        let metadata = MetadataReplica::open(setup, wall_ms)?;
         assert_eq!(net.membership.view().cluster_id, metadata.core().cluster_id(), "peer links may open from here on");
         let inbox = Arc::new(NodeInbox {
             directory: directory.clone(),
@@ -376,8 +381,8 @@ impl NodeProcess {
         Ok(process)
     }
 
-    pub(crate) fn clock_offset(&self) -> warren_cluster::group::ClockOffset {
-        self.io.clock_offset.get()
+    pub(crate) fn shared_clock(&self) -> &SharedClockOffset {
+        &self.io.clock_offset
     }
 
     pub(crate) fn accepts_clients(&self) -> bool {
@@ -730,6 +735,7 @@ impl NodeProcess {
             logins: Arc::new(Logins { chain: vec![first.into()], ..Logins::default() }),
             wall_ms: || WALL_MS.get(),
             agreed_ms: || WALL_MS.get(),
+            age_ms: |since_ms| WALL_MS.get().saturating_sub(since_ms),
             unapplied_bytes_max: 100_000,
             unapplied_commands_max: 1_000,
             // Give every third connection a tiny limit for unread output, so that it skips deliveries as if its client

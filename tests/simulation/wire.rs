@@ -73,6 +73,7 @@ impl Net {
             recovery_epoch: is_of_one.then_some(standing.recovery_epoch),
             lists_us: standing.lists(node),
             time_ms: 0,
+            clock_opinion: Default::default(),
             our_incarnation: 0,
         }
     }

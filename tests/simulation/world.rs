@@ -264,6 +264,7 @@ impl World {
                     data_dir_id: 0,
                     process: None,
                     skew_ms: skew as i64 - world.options.skew_ms as i64,
+                    correction: Default::default(),
                     frozen_until_us: 0,
                     down_until_us: 0,
                     was_member: false,

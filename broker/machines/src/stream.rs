@@ -132,6 +132,9 @@ impl Rules for StreamMachine {
             return true;
         }
         let time_ms = state.time_ms.min(self.base.now_ms);
+        if state.age_start_ms > 0 && self.base.stamp().version >= version::CLOCK_LAG {
+            self.base.clock_lag.restore(time_ms, state.age_start_ms.min(self.base.now_ms));
+        }
         let is_next = self.stream.append_restored(message.log_ref, state.count(), state.offset, time_ms);
         self.base.totals.published += u64::from(is_next) * u64::from(state.count());
         is_next

@@ -57,6 +57,27 @@ pub(super) struct Data {
     pub(super) recovery: Option<Recovery>,
 }
 
+/// Opens the store. Waits for as long as the disk is too full for that.
+async fn open_store(
+    config: &Config,
+    reserve: &Reserve,
+    disk_space: &Arc<DiskSpace>,
+) -> anyhow::Result<Arc<dyn LogStore>> {
+    let data_dir = &config.node.data_dir;
+    loop {
+        match RocksStore::open_with_memory(data_dir.join(LOG), &identity(config), config.limits.node_bytes_max() as u64)
+        {
+            Ok(store) => return Ok(Arc::new(store.sharing(find_bodies).watching(disk_space.clone()))),
+            Err(error @ log::Error::NoSpace { .. }) => {
+                tracing::error!(%error, "the disk is full: the node starts when there is space");
+                reserve.await_space(free_bytes(data_dir)).await;
+            }
+            Err(error) if error.is_damage() => fatal::stop(&error),
+            Err(error) => return Err(error.into()),
+        }
+    }
+}
+
 impl Data {
     /// Opens the data directory. A node that is to join a cluster first sends its join request, and waits for the
     /// answer.
@@ -70,6 +91,7 @@ impl Data {
             // Only a warning: the directory may belong to another user, as container volumes do.
             tracing::warn!(data_dir = %data_dir.display(), %error, "other users may be able to read the data directory");
         }
+        rebuild::delete_leftovers(data_dir)?;
         let reserve = Reserve::of(data_dir);
         let is_short = stage::failed_with().is_some()
             || free_bytes(data_dir).is_some_and(|free| free < config.limits.disk_free_limit);
@@ -87,27 +109,19 @@ impl Data {
         }
         let joined = stopped::answer_during(config, tls, joining::at_start(config, tls)).await?;
         let disk_space = Arc::new(DiskSpace::with_patience(warren_store::UPKEEP_PERIOD));
-        let store: Arc<dyn LogStore> = loop {
-            match RocksStore::open_with_memory(data_dir.join(LOG), &identity, config.limits.node_bytes_max() as u64) {
-                Ok(store) => break Arc::new(store.sharing(find_bodies).watching(disk_space.clone())),
-                Err(error @ log::Error::NoSpace { .. }) => {
-                    tracing::error!(%error, "the disk is full: the node starts when there is space");
-                    reserve.await_space(free_bytes(data_dir)).await;
-                }
-                Err(error) if error.is_damage() => fatal::stop(&error),
-                Err(error) => return Err(error.into()),
-            }
-        };
         if is_short {
+            let store = open_store(config, &reserve, &disk_space).await?;
             match staging::drop_staged(&*store) {
                 Ok(()) => {}
                 // The replica that needs the record meets the damage again, and repairs it.
                 Err(error) if error.is_damage() => tracing::warn!(%error, "unfinished snapshots stay on the disk"),
                 Err(error) => fatal::stop(&error),
             }
-            // The store is open, so its upkeep frees what was removed while the node waits.
+            // The store's upkeep frees what was removed while the node waits. It may meet the full disk, after which
+            // RocksDB refuses all writes. So the store is closed, and opened again.
             reserve.await_space(stage::failed_with()).await;
         }
+        let store = open_store(config, &reserve, &disk_space).await?;
         let incarnation = next_incarnation(&data_dir.join(INCARNATION))?;
         let has_just_joined = joined.as_ref().is_some_and(|joined| !joined.begun);
         let groups = store.groups().unwrap_or_else(|error| fatal::stop(&error));

@@ -38,6 +38,7 @@ use warren_replicas::replicas::metadata::{Announcement, CutOff, PeerEvent};
 use warren_session::session::counts::ConnectionCounts;
 
 use super::Certificates;
+use super::corrections::ClockFile;
 use super::data::Data;
 use super::rebuild::Keeper;
 use crate::joining;
@@ -61,6 +62,7 @@ const FOUNDS_ALONE_SLACK: Duration = Duration::from_millis(500);
 pub(super) struct Node {
     peer_links: transport::Handle,
     writer: Arc<Writer>,
+    clock_file: ClockFile,
     /// The worker threads, held for the node's lifetime.
     _threads: Vec<Arbiter>,
     /// Becomes true once this incarnation is marked as alive in the metadata.
@@ -159,9 +161,11 @@ impl Node {
         let transport = peer_links.transport();
 
         let view = View::with_clock(warren_directory::clock::own_ms);
+        let (clock_file, clock_memory) = ClockFile::open(&config.node.data_dir);
+        actix::spawn(clock_file.clone().keep());
         let directory = Arc::new(
             Directory::new(node_incarnation, view.clone(), transport.clone())
-                .with_clock_offset(clock::OFFSET.clone())
+                .with_clock(clock::OFFSET.clone(), clock_memory)
                 .with_previews(previews(config))
                 .with_events(event_settings(config)),
         );
@@ -293,6 +297,7 @@ impl Node {
             founders: others.founders,
             drains,
             cut_off,
+            clock_file,
         })
     }
 
@@ -351,7 +356,8 @@ impl Node {
 
     /// Shuts down the peer links and the log writer.
     pub(super) async fn stop(self) -> anyhow::Result<()> {
-        let Self { peer_links, writer, .. } = self;
+        let Self { peer_links, writer, clock_file, .. } = self;
+        clock_file.update().await;
         // Shut down the peer links first: anything that arrives after the log writer has stopped would be lost.
         tokio::task::spawn_blocking(move || {
             peer_links.shutdown();

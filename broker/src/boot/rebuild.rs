@@ -61,6 +61,16 @@ const POLL: Duration = Duration::from_secs(2);
 /// Nodes with damage wait for a random part of this time, so that one sees that another has begun.
 const TURN_SPREAD: Duration = Duration::from_secs(60);
 
+/// Deletes what an interrupted replacement has left, and the next one cannot use.
+pub(super) fn delete_leftovers(data_dir: &Path) -> anyhow::Result<()> {
+    remove(&data_dir.join(GIVEN_UP))?;
+    // Without an old store, the new one is complete and only has to be renamed.
+    if data_dir.join(LOG).exists() {
+        remove(&data_dir.join(NEW_LOG))?;
+    }
+    Ok(())
+}
+
 /// Replaces the store if damage was recorded or an operator has asked for it. Goes on where it was interrupted.
 ///
 /// # Errors
@@ -71,7 +81,6 @@ pub(super) async fn replace_if_marked(
     tls: Option<&Credentials>,
 ) -> anyhow::Result<()> {
     let dir = &config.node.data_dir;
-    remove(&dir.join(GIVEN_UP))?;
     let (damage, outdated, order) = (dir.join(DAMAGE), dir.join(OUTDATED), dir.join(REBUILD));
     let is_garbled = |name| data_dir::is_garbled(&dir.join(name));
     if is_garbled(INCARNATION)? {
@@ -106,7 +115,7 @@ pub(super) async fn replace_if_marked(
             return refuse(&format!("it was replaced {RECENT_MAX} times in the last hour. Check the disk, then"));
         }
         let copy = |keeps: Keeps<'_>| copy(&source, &new_log, identity, outdated.exists(), order.exists(), keeps);
-        let room::Rebuilt { new, copied: Copied { is_complete, has_all_replicas }, has_given_up } =
+        let room::Rebuilt { new, copied: Copied { is_complete, has_all_replicas, .. }, has_given_up } =
             room::copy_within(config, tls, &new_log, source == log, &copy).await.inspect_err(|_| {
                 tracing::error!(reason, "the store cannot be rebuilt, and is unchanged");
                 drop(remove(&new_log));
@@ -289,7 +298,9 @@ impl Keeper {
             |group| self.store.state(group).is_ok_and(|state| state.is_some_and(|state| state.has_given_up));
         let alone = catalog.all_queues().filter(|queue| queue.replicas() == [self.node] || has_given_up(queue.group));
         let mut alone: Vec<String> = alone.map(|queue| queue.resource().to_string()).collect();
-        alone.extend((catalog.nodes().count() == 1).then(|| "all definitions, and the queues in them".to_owned()));
+        if catalog.nodes().count() == 1 || has_given_up(GROUP) {
+            alone.push("all definitions, and the queues in them".to_owned());
+        }
         if !alone.is_empty() && !place.join(COPIED).exists() && !kept_for.exists() {
             data_dir::store_text(&kept_for, &alone.join("\n"))?;
         }

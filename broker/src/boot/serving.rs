@@ -130,6 +130,7 @@ impl Node {
             interceptors: config.interceptors,
             wall_ms: warren_directory::clock::now_ms,
             agreed_ms: || warren_directory::clock::agreed_ms().unwrap_or(0),
+            age_ms: warren_directory::clock::age_ms,
             keepalive: config.amqp.keepalive,
             queues_max: config.cluster.queues_max,
             exchanges_max: config.cluster.exchanges_max,

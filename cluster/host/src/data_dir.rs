@@ -22,6 +22,8 @@ pub const CLUSTER_SIZE: &str = "cluster-size";
 pub const FORMAT: &str = "format";
 /// The file that reserves space, to be freed when the disk is full.
 pub const RESERVE: &str = "reserve";
+/// The file with the latest correction of the cluster's time.
+pub const CLOCK: &str = "clock";
 /// The file with the latest forced recovery that was ordered on this node.
 pub const RECOVERED: &str = "recovered";
 

@@ -13,11 +13,15 @@
 //! - **When they agree again,** the group's time does not jump, because the deadlines that were set meanwhile would come
 //!   early. The difference becomes the lag. The group's owner records it in the log for the next leader, and
 //!   [ends it](Clock::end_lag) when the machine has nothing that a jump would harm.
+//! - **If the agreed time itself jumps forward,** that is a lag too. An idle group has not recorded it, so the nodes remember
+//!   the [`Correction`], and a leader adds it to the lag of a group whose last entry is older.
 //! - **If the group's time is ahead,** it runs one part in [`SLEW_DIVISOR`] slower until the agreed time has caught up. So
 //!   deadlines still expire after a clock was a year ahead, or was set back.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
+
+use warren_proto::group::{ClockOpinion, Correction};
 
 /// While the group's time is ahead, it runs slower: by 1 ms in every `SLEW_DIVISOR` ms.
 const SLEW_DIVISOR: u64 = 100;
@@ -43,27 +47,56 @@ struct Shared {
     offset_ms: AtomicI64,
     /// Once it is false, it stays false.
     is_disputed: AtomicBool,
+    corrected_at_ms: AtomicU64,
+    corrected_by_ms: AtomicU64,
 }
 
 impl SharedClockOffset {
     /// The offset of a node that has not compared its clock with any other yet.
     pub fn disputed() -> Self {
-        Self(Arc::new(Shared { offset_ms: AtomicI64::new(0), is_disputed: AtomicBool::new(true) }))
+        Self(Arc::new(Shared { is_disputed: AtomicBool::new(true), ..Shared::default() }))
     }
 
     /// The present offset.
     pub fn get(&self) -> ClockOffset {
         // The flag is read first and written last, so that a disputed offset is never taken for an agreed one.
         let is_disputed = self.0.is_disputed.load(Ordering::Acquire);
-        let offset_ms = self.0.offset_ms.load(Ordering::Relaxed);
+        let offset_ms = self.0.offset_ms.load(Ordering::Acquire);
         if is_disputed { ClockOffset::Disputed { earliest_ms: offset_ms } } else { ClockOffset::Agreed(offset_ms) }
+    }
+
+    /// The latest correction of the agreed time. Read after [`SharedClockOffset::get`], it is as recent as that offset.
+    pub fn correction(&self) -> Correction {
+        let at_ms = self.0.corrected_at_ms.load(Ordering::Acquire);
+        Correction { at_ms, by_ms: self.0.corrected_by_ms.load(Ordering::Relaxed) }
+    }
+
+    /// What this node tells its peers.
+    pub fn opinion(&self) -> ClockOpinion {
+        let agreed_offset_ms = match self.get() {
+            ClockOffset::Agreed(offset_ms) => Some(offset_ms),
+            ClockOffset::Disputed { .. } => None,
+        };
+        ClockOpinion { agreed_offset_ms, correction: Some(self.correction()) }
+    }
+
+    /// Changes the correction. It must be set before the offset that has caused it. Calls must not overlap.
+    pub fn set_correction(&self, correction: Correction) {
+        self.0.corrected_by_ms.store(correction.by_ms, Ordering::Relaxed);
+        self.0.corrected_at_ms.store(correction.at_ms, Ordering::Release);
+    }
+
+    /// Converts an agreed time of the past to what the corrected clocks would have shown then.
+    pub fn corrected_ms(&self, time_ms: u64) -> u64 {
+        let Correction { at_ms, by_ms } = self.correction();
+        if time_ms >= at_ms { time_ms } else { time_ms.saturating_add(by_ms).min(at_ms) }
     }
 
     /// Changes the offset. Only an agreed offset replaces an agreed one. Calls must not overlap.
     pub fn set(&self, offset: ClockOffset) {
         match (offset, self.get()) {
             (ClockOffset::Agreed(offset_ms), _) => {
-                self.0.offset_ms.store(offset_ms, Ordering::Relaxed);
+                self.0.offset_ms.store(offset_ms, Ordering::Release);
                 self.0.is_disputed.store(false, Ordering::Release);
             }
             (ClockOffset::Disputed { earliest_ms }, ClockOffset::Disputed { .. }) => {

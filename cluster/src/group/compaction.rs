@@ -32,7 +32,7 @@ const CATCH_UP_SHARE: u64 = 16;
 
 /// In a snapshot, a shared body costs a reference, which is at most this part of it. The body itself is sent once for all
 /// groups, and only to a node that lacks it.
-const REFERENCE_PART: u64 = 32;
+pub(super) const REFERENCE_PART: u64 = 32;
 
 /// One request to the writer removes at most this many ranges of freed entries. A purge can free a million scattered
 /// entries, and the writer shares its time among groups only between requests.

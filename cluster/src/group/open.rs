@@ -106,6 +106,8 @@ impl<M: Machine> GroupCore<M> {
         options: Options,
     ) -> Result<Self, Error> {
         let (members, learners) = (view.state.voters.clone(), view.state.learners.clone());
+        let term_start = view.state.terms.last().map_or(0, |start| start.index);
+        let appends_in_term = view.stored_last().saturating_sub(term_start);
         let raw = raw_node(node, group, view, applied, &options)?;
         let mut core = Self {
             group,
@@ -132,6 +134,7 @@ impl<M: Machine> GroupCore<M> {
             reclaim: None,
             spare: Default::default(),
             uncommitted_bytes: 0,
+            appends_in_term,
             has_unstored_commit: false,
             snapshot_bytes: 0,
             unreachable: Vec::new(),

@@ -6,7 +6,7 @@ use raft::{Progress, StateRole};
 
 use super::codec::{self, EntryId};
 use super::storage::Retention;
-use super::{Content, ENTRY_OVERHEAD, Effect, Error, GroupCore, check_version, log_loss, repair, terms};
+use super::{Content, ENTRY_OVERHEAD, Effect, Error, GroupCore, check_version, log_loss, repair, salvage, terms};
 use crate::log::Write;
 use crate::machine::{Machine, Meta};
 
@@ -106,13 +106,16 @@ impl<M: Machine> GroupCore<M> {
             assert!(entries[0].index > self.applied, "an applied entry is never replaced");
             last_entry = Some(last.index);
             let view = self.raw.mut_store();
-            let mut needs_state = false;
+            let mut begins_term = false;
+            let mut changes_members = false;
             for entry in &entries {
-                needs_state |= terms::end_with(&mut view.state.terms, entry.index, entry.term);
-                // A membership change is stored with the commit index: see `members.rs`.
-                needs_state |= i32::from(entry.kind) != EntryType::EntryNormal as i32;
+                begins_term |= terms::end_with(&mut view.state.terms, entry.index, entry.term);
+                changes_members |= i32::from(entry.kind) != EntryType::EntryNormal as i32;
             }
-            if needs_state {
+            self.appends_in_term = if begins_term { 0 } else { self.appends_in_term + 1 };
+            let repeats_terms = self.members != [self.node] && salvage::repeats_terms(self.appends_in_term);
+            // A membership change is stored with the commit index: see `members.rs`.
+            if begins_term || repeats_terms || changes_members {
                 writes.push(Write::State { group: self.group, state: view.state.clone() });
             }
             let stored_last = view.append(&entries);

@@ -1,7 +1,8 @@
 //! Copies what can be read out of a store that is being replaced. Each replica then [repairs](super::repair) its gaps.
 //!
 //! A store that has forgotten writes can have later ones. A repair asks for a missing entry by its index and term, so the
-//! copy keeps only a log whose terms it knows: see [`Fit`].
+//! copy keeps only a log whose terms it knows: see [`Fit`]. So that one lost page cannot cost more than the writes on it,
+//! a replica stores the start of a term [many times](repeats_terms).
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -18,6 +19,17 @@ use crate::{GroupId, NodeId};
 const PART_BYTES: usize = 4 << 20;
 /// If the end of a log cannot be read, the search for it ends after this many unreadable entries in a row.
 const UNREADABLE_MAX: u64 = 1_024;
+
+/// So many appends in a row repeat the start of a term. With their states they fill several pages of the write-ahead log.
+const REPEATS: u64 = 64;
+
+/// Whether a replica stores its state, which has the terms, with the append that has this number in its term.
+///
+/// If a gap takes the start of a term, and at most [`REPEATS`] appends after it, the next append has the terms. After a
+/// longer gap they come within as many appends again.
+pub(super) fn repeats_terms(appends_in_term: u64) -> bool {
+    appends_in_term <= REPEATS || appends_in_term.is_power_of_two()
+}
 
 /// Whether `node` is the only voter of the group, according to the stored log. `None` if the store has no replica.
 pub fn is_sole_voter(store: &dyn LogStore, group: GroupId, node: NodeId) -> Result<Option<bool>, Error> {
@@ -44,6 +56,8 @@ pub struct Copied {
     pub is_complete: bool,
     /// No replica is missing. Otherwise the node cannot tell a new group from one in which it has voted.
     pub has_all_replicas: bool,
+    /// A log ends before entries that could be read, because their terms are unknown.
+    pub has_cut_log: bool,
 }
 
 /// Whether an entry of a group is to be copied.
@@ -58,7 +72,7 @@ pub type Keeps<'a> = &'a dyn Fn(GroupId, &Stripped) -> bool;
 /// # Errors
 /// Those that are no damage, such as an error of the device.
 pub fn copy(from: &dyn LogStore, to: &dyn LogStore, has_forgotten: bool, keeps: Keeps<'_>) -> Result<Copied, Error> {
-    let mut copy = Copy { from, to, keeps, is_complete: true, damaged: BTreeSet::new() };
+    let mut copy = Copy { from, to, keeps, is_complete: true, has_cut_log: false, damaged: BTreeSet::new() };
     let groups = copy.readable(from.groups())?;
     let mut has_all_replicas = groups.is_some() && !has_forgotten;
     for group in groups.unwrap_or_default() {
@@ -70,7 +84,7 @@ pub fn copy(from: &dyn LogStore, to: &dyn LogStore, has_forgotten: bool, keeps: 
         copy.replica(group, state, has_forgotten)?;
     }
     to.write(&[], true)?;
-    Ok(Copied { is_complete: copy.is_complete, has_all_replicas })
+    Ok(Copied { is_complete: copy.is_complete, has_all_replicas, has_cut_log: copy.has_cut_log })
 }
 
 /// How an entry from a store that has forgotten writes fits the terms in its replica's state.
@@ -103,6 +117,7 @@ struct Copy<'a> {
     to: &'a dyn LogStore,
     keeps: Keeps<'a>,
     is_complete: bool,
+    has_cut_log: bool,
     /// The shared bodies that could not be copied as a whole.
     damaged: BTreeSet<BodyKey>,
 }
@@ -221,11 +236,19 @@ impl Copy<'_> {
             }
             self.to.write(&appends, false)?;
             if fit == Fit::UnknownTerm {
+                tracing::error!(
+                    group,
+                    after = last_fitting,
+                    "the start of a term is lost, so the later entries stay in the old store. Their messages are lost \
+                     unless another replica has them"
+                );
+                // This keeps the old store from being deleted.
+                state.has_given_up = true;
+                self.has_cut_log = true;
                 break;
             }
         }
         if has_misfits {
-            tracing::warn!(group, last = last_fitting, "entries that depend on forgotten writes are not copied");
             self.is_complete = false;
             // The remains of damaged entries may have been copied behind the end.
             let behind_end = last_fitting + 1..last + 1;

@@ -16,6 +16,9 @@
 //! space. If none comes, it goes on, because the group may need this replica in order to be drained. It is refused when the
 //! store would be left without room to work.
 //!
+//! A shared body is freed with its last holder, and only two transfers run at a time. So if the shared bodies of an old log
+//! would not fit again, the replica is told at once, and the first offer is refused. That lets the other groups follow.
+//!
 //! A staged entry holds its shared bodies at once, so one that the node has cannot be freed before the transfer ends.
 //! Only one transfer at a time asks for a body. So a node receives each body once, for all groups.
 
@@ -26,6 +29,7 @@ use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use bytes::Bytes;
 use warren_proto::METADATA_GROUP;
 
+use super::compaction::REFERENCE_PART;
 use super::disk_space::Admission;
 use super::{DiskSpace, Event, Shortage, codec, snapshot_index};
 use crate::log::bodies::{BODY_LEN_MIN, BodyKey, Reference, Stripped, shared_len};
@@ -49,6 +53,8 @@ struct Transfers {
     disk_space: Arc<DiskSpace>,
     /// For each group whose last snapshot would have filled the disk: how many bytes of it had arrived.
     refused: Mutex<BTreeMap<GroupId, u64>>,
+    /// The groups whose first offer was refused for its shared bodies, and that have not got a snapshot since.
+    put_off: Mutex<BTreeSet<GroupId>>,
     /// The groups that are receiving a snapshot.
     groups: Mutex<BTreeSet<GroupId>>,
     /// The bodies that a transfer has asked for, and has not stored yet.
@@ -113,6 +119,12 @@ impl SnapshotStager {
         if self.transfers.is_still_too_large(group, staging.announced_bytes) {
             staging.report_shortage(true);
             return Err(Refused(format!("the disk has no room for a snapshot of group {group}")));
+        }
+        if !self.transfers.disk_space.fits_beside_log(staging.expected_shared_bytes())
+            && lock(&self.transfers.put_off).insert(group)
+        {
+            staging.report_shortage(true);
+            return Err(Refused(format!("the node first makes room for a snapshot of group {group}")));
         }
         Ok(staging)
     }
@@ -216,6 +228,13 @@ impl Staging {
         self.writer.submit(Request { writes, sync: true, done: Some(done) })?;
         synced.wait();
         Ok(())
+    }
+
+    /// A guess of the size of the snapshot's shared bodies: that of the old log's, as far as the announced size allows.
+    fn expected_shared_bytes(&self) -> u64 {
+        let Some(generation) = generation_in_use(&*self.store, self.group) else { return 0 };
+        let old_bytes = self.store.shared_bytes(self.group, generation);
+        old_bytes.min(self.announced_bytes.saturating_mul(REFERENCE_PART))
     }
 
     /// Returns when `bytes` more may be written, or fails if they would fill the disk.
@@ -353,6 +372,7 @@ impl SnapshotSink for Staging {
             }])?;
         }
         self.is_complete = true;
+        lock(&self.transfers.put_off).remove(&self.group);
         let message = self.message.clone();
         (self.deliver)(Event::SnapshotStaged { message, generation: self.generation, chunks: chunk_count });
         Ok(())

@@ -318,6 +318,7 @@ fn hello(identity: &Identity, to: NodeId, challenge: Bytes) -> Hello {
         address: identity.address.clone(),
         time_ms: (identity.now_ms)(),
         your_incarnation: 0,
+        clock_opinion: Some((identity.clock_opinion)()),
     }
 }
 
@@ -346,6 +347,7 @@ fn proven(hello: Hello) -> Authenticated {
         recovery_epoch: hello.recovery_epoch,
         lists_us: hello.lists_you,
         time_ms: hello.time_ms,
+        clock_opinion: hello.clock_opinion.unwrap_or_default(),
         our_incarnation: hello.your_incarnation,
     };
     Authenticated {

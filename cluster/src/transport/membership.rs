@@ -113,6 +113,8 @@ pub struct Introduction {
     pub lists_us: Option<bool>,
     /// The reporting node's clock at the handshake, in milliseconds since 1970; 0 if not reported.
     pub time_ms: u64,
+    /// What the reporting node held of the cluster's time then.
+    pub clock_opinion: warren_proto::group::ClockOpinion,
     /// This node's latest incarnation that the reporting node has met; 0 if not reported.
     pub our_incarnation: u64,
 }

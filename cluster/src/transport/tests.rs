@@ -140,6 +140,7 @@ fn identity(node: NodeId, incarnation: u64, secret: &str) -> Identity {
         data_dir_id: 1,
         versions: Versions::default(),
         now_ms: || 0,
+        clock_opinion: Default::default,
         secret: Secret::new(secret.as_bytes().to_vec()),
     }
 }

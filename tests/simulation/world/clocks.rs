@@ -2,10 +2,13 @@
 //!
 //! One clock is wrong at a time. After an outage of all nodes, one with a right clock often returns late, so that the other
 //! two lead without agreeing on the time. The ledger allows no message to expire or to fall due before its real time.
+//!
+//! In a third of the runs all clocks are behind from the start instead, and are set right in a rolling restart.
 
 use warren_cluster::group::ClockOffset;
 use warren_cluster::{NodeId, version};
 use warren_machines::metadata::Change;
+use warren_proto::group::ClockOpinion;
 
 use super::{Summary, World};
 use crate::checker::Violation;
@@ -17,6 +20,8 @@ use crate::random::Random;
 
 const HOUR_MS: i64 = 3_600_000;
 const WRONG_MS: [i64; 3] = [2 * HOUR_MS, -2 * HOUR_MS, -EPOCH_MS.cast_signed()];
+/// A minute, two hours, and back to the first day of 1970.
+const BEHIND_MS: [i64; 3] = [-60_000, -2 * HOUR_MS, HOUR_MS - EPOCH_MS.cast_signed()];
 /// The clocks and the ledger count whole milliseconds.
 const CLOCK_ERROR_MS: u64 = 1;
 /// Each publisher sends this many messages shortly before a restart, and again shortly before the last node returns.
@@ -37,12 +42,23 @@ pub(super) fn run(seed: u64, mutation: Option<Mutation>, verbose: bool) -> Resul
     options.founds_alone = false;
     let mut world = World::with_options(options, seed, mutation, verbose);
     world.say(|| format!("{:#?}", world.options));
+    let is_behind = Random::new(seed, 74).below(3) == 0;
+    if is_behind {
+        let skew_ms = *random.pick(&BEHIND_MS);
+        for node in world.nodes.values_mut() {
+            node.skew_ms = skew_ms;
+        }
+    }
     world.checker.ledger = Ledger::new(world.options.features.clone(), CLOCK_ERROR_MS);
     world.declare_features()?;
     world.change(1, Change::RaiseVersion { version: version::LATEST })?;
     let has_switched =
         |world: &World| world.ready_nodes().into_iter().all(|node| world.catalog_of(node).version() >= version::LATEST);
     world.wait_until("all nodes have switched", has_switched)?;
+    if is_behind {
+        world.correct_all_clocks(random)?;
+        return world.drain_features();
+    }
     for _ in 0..random.from(1, 3) {
         world.options.messages += MESSAGES;
         world.pass(LEAD_MS)?;
@@ -76,20 +92,45 @@ impl World {
         self.wait_until("all nodes are back", |world| world.ready_nodes().len() == 3)
     }
 
-    fn has_real_time(&self, id: NodeId) -> bool {
-        let node = &self.nodes[&id];
-        node.process.as_ref().is_some_and(|process| process.clock_offset() == ClockOffset::Agreed(-node.skew_ms))
+    /// Restarts one node after the other with the right time, and then once more.
+    fn correct_all_clocks(&mut self, random: &mut Random) -> Result<(), Violation> {
+        let first = random.below(3);
+        for turn in 0..6 {
+            let id = (first + turn) % 3 + 1;
+            // Queues are idle when the second node returns and the time jumps, unless they get messages just before.
+            if turn == 0 || random.below(3) == 0 {
+                self.options.messages += MESSAGES;
+            }
+            self.pass(LEAD_MS)?;
+            self.crash(id, random.below(2) == 0);
+            self.nodes.get_mut(&id).expect("there are three nodes").skew_ms = 0;
+            self.wait_until("all nodes are back", |world| world.ready_nodes().len() == 3)?;
+        }
+        self.wait_until("all nodes have the real time", |world| (1..=3).all(|id| world.has_real_time(id)))
     }
 
-    /// Stands in for a node's queries for the time of its peers.
-    pub(super) fn compare_clocks(&self, id: NodeId) {
+    fn has_real_time(&self, id: NodeId) -> bool {
+        let node = &self.nodes[&id];
+        node.process.as_ref().is_some_and(|process| process.shared_clock().get() == ClockOffset::Agreed(-node.skew_ms))
+    }
+
+    /// Stands in for a node's queries for the time of its peers, and for its file with the latest correction.
+    pub(super) fn compare_clocks(&mut self, id: NodeId) {
         let node = &self.nodes[&id];
         let Some(process) = node.process.as_ref().filter(|_| self.options.compares_clocks) else { return };
+        let misses_correction = self.mutation == Some(Mutation::MissesCorrection);
         for (peer, other) in &self.nodes {
-            let Some(state) = process.liveness.state(*peer) else { continue };
-            if state.is_up() && other.process.as_ref().is_some_and(|it| it.incarnation == state.incarnation()) {
-                process.directory.compare_clock(*peer, other.skew_ms - node.skew_ms);
-            }
+            let Some(state) = process.liveness.state(*peer).filter(|state| state.is_up()) else { continue };
+            let Some(theirs) = other.process.as_ref().filter(|it| it.incarnation == state.incarnation()) else {
+                continue;
+            };
+            let opinion = if misses_correction { ClockOpinion::default() } else { theirs.shared_clock().opinion() };
+            process.directory.compare_clock(*peer, other.skew_ms - node.skew_ms, opinion, node.wall_ms(self.now_us));
+        }
+
+        let correction = process.shared_clock().correction();
+        if !misses_correction {
+            self.nodes.get_mut(&id).expect("a node").correction = correction;
         }
     }
 }

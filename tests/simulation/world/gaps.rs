@@ -3,11 +3,12 @@
 //! The node goes on with a copy that has the writes before and behind the gap. All other faults are random, and a gap comes
 //! only while the other nodes have everything. So no message may be lost, and no two replicas may apply different entries.
 
+use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
 
-use warren_cluster::NodeId;
 use warren_cluster::log::Write;
+use warren_cluster::{GroupId, NodeId};
 
 use super::{Summary, World};
 use crate::checker::Violation;
@@ -18,8 +19,10 @@ use crate::random::Random;
 /// The seeds of these runs.
 pub(crate) const SEEDS: Range<u64> = 900_000_000_000..910_000_000_000;
 
-/// How many writes lie on one page, at most.
-const GAP_LEN_MAX: u64 = 8;
+/// The most writes that lie on one page. A gap of that size must cost no other write.
+const PAGE_WRITES: u64 = 60;
+/// The most writes that a gap takes: a few, a page, or several pages.
+const GAP_LENS_MAX: [u64; 4] = [8, PAGE_WRITES, 10 * PAGE_WRITES, 10 * PAGE_WRITES];
 
 pub(super) fn run(seed: u64, mutation: Option<Mutation>, verbose: bool) -> Result<Summary, Violation> {
     let mut options = Options::draw(seed, None);
@@ -61,24 +64,44 @@ impl World {
         let store = Arc::clone(&self.nodes[&id].store);
         let history = store.history();
         let gap = draw_gap(&history, &mut self.faults);
-        self.say(|| format!("node {id} loses the writes {gap:?} of {}: {:?}", history.len(), &history[gap.clone()]));
-        self.nodes.get_mut(&id).expect("a node").store = store.without_writes(gap);
-        self.copy_store(id, true, &[]);
+        self.say(|| format!("node {id} loses the writes {gap:?} of {}", history.len()));
+        self.nodes.get_mut(&id).expect("a node").store = store.without_writes(gap.clone());
+        let copied = self.copy_store(id, true, &[]);
+        if copied.has_cut_log && gap.len() as u64 <= PAGE_WRITES {
+            self.checker.fail(format!("one page of node {id} has cost the entries behind it"));
+        }
         self.checker.forget_removals(id);
         self.summary.gaps += 1;
     }
 }
 
-/// Most gaps take one of the latest replica states, because no later write makes up for those.
+/// Most gaps take one of the last two starts of a term in some group.
 fn draw_gap(history: &[Vec<Write>], random: &mut Random) -> Range<usize> {
-    let has_state = |number: &usize| history[*number].iter().any(|write| matches!(write, Write::State { .. }));
-    let latest_states: Vec<usize> = (0..history.len()).rev().filter(has_state).take(6).collect();
     let mut lost = random.below(history.len() as u64) as usize;
-    if !latest_states.is_empty() && random.below(4) > 0 {
-        lost = *random.pick(&latest_states);
+    let term_starts = term_starts(history);
+    if !term_starts.is_empty() && random.below(4) > 0 {
+        let starts = random.pick(&term_starts);
+        lost = *random.pick(&starts[starts.len().saturating_sub(2)..]);
     }
 
-    let len = random.from(1, GAP_LEN_MAX);
-    let start = lost.saturating_sub(random.below(len) as usize);
-    start..history.len().min(start + len as usize)
+    let len_max = *random.pick(&GAP_LENS_MAX);
+    let len = random.from(1, len_max) as usize;
+    let start = lost.saturating_sub(random.below(len.min(4) as u64) as usize);
+    start..history.len().min(start + len)
+}
+
+/// For each group: the numbers of the writes that have begun a term in its log.
+fn term_starts(history: &[Vec<Write>]) -> Vec<Vec<usize>> {
+    let mut last_terms = BTreeMap::new();
+    let mut starts: BTreeMap<GroupId, Vec<usize>> = BTreeMap::new();
+    for (number, batch) in history.iter().enumerate() {
+        for write in batch {
+            let Write::State { group, state } = write else { continue };
+            let Some(last) = state.terms.last() else { continue };
+            if last_terms.insert(*group, last.term) != Some(last.term) {
+                starts.entry(*group).or_default().push(number);
+            }
+        }
+    }
+    starts.into_values().collect()
 }

@@ -214,7 +214,12 @@ pub(crate) fn restore_message(machine: &mut impl Rules, message: &Arrival<'_>, s
     if machine.base().received_origins.contains(&origin) {
         return true;
     }
-    if !machine.restore_message(message, state) {
+    let state = Restore {
+        expires_ms: machine.base().to_queue_ms(state.expires_ms, state.sent_ms),
+        delayed_until_ms: machine.base().to_queue_ms(state.delayed_until_ms, state.sent_ms),
+        ..state.clone()
+    };
+    if !machine.restore_message(message, &state) {
         return false;
     }
     machine.base_mut().received_origins.record(Some(origin), message.log_ref.index);

@@ -3,6 +3,14 @@
 //! A lag arises while the nodes' clocks disagree: see `cluster/src/group/clock.rs`. Durations are not affected by it. Points
 //! in time that come from outside the queue, or leave it, have to be converted.
 
+use warren_proto::{queue, version};
+
+use super::Base;
+
+/// A command whose sender's clock is this close to the queue's time is taken to have the same time. The difference then is
+/// its way to the queue, or skew that the nodes tolerate.
+const SAME_TIME_MS: u64 = 10_000;
+
 /// What the log has said about the lag of its timestamps.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct ClockLag {
@@ -22,13 +30,23 @@ impl Default for ClockLag {
 
 impl ClockLag {
     /// Records the lag of the entry with the timestamp `now_ms`, and of those after it.
-    pub(super) fn record(&mut self, lag_ms: Option<u64>, now_ms: u64) {
-        if lag_ms != Some(0) {
+    pub(super) fn record(&mut self, recorded: queue::ClockLag, now_ms: u64) {
+        let has_lagged = self.lag_ms != Some(0) || recorded.follows_correction;
+        if recorded.follows_correction {
+            self.first_began_ms = Some(0);
+        }
+        if recorded.lag_ms != Some(0) {
             self.first_began_ms.get_or_insert(now_ms);
-        } else if self.lag_ms != Some(0) {
+        } else if has_lagged {
             self.last_ended_ms = now_ms;
         }
-        self.lag_ms = lag_ms;
+        self.lag_ms = recorded.lag_ms;
+    }
+
+    /// Notes that a message from a backup has a timestamp that has lagged, and that its age counts from `age_start_ms`.
+    pub(crate) fn restore(&mut self, stamp_ms: u64, age_start_ms: u64) {
+        self.first_began_ms = Some(self.first_began_ms.unwrap_or(stamp_ms).min(stamp_ms));
+        self.last_ended_ms = self.last_ended_ms.max(age_start_ms);
     }
 
     /// The lag of the last entry; `None` if the nodes agreed on no time when it was proposed.
@@ -41,11 +59,6 @@ impl ClockLag {
         queue_ms.saturating_add(self.lag_ms.unwrap_or(0))
     }
 
-    /// Converts an agreed time to a time of the queue, as far as the lag is known.
-    pub fn to_queue_ms(self, agreed_ms: u64) -> u64 {
-        agreed_ms.saturating_sub(self.lag_ms.unwrap_or(0))
-    }
-
     /// From when to count the age of something with this timestamp. If the timestamp may have lagged, the jump at the
     /// lag's end is no part of that age.
     pub(crate) fn age_start_ms(self, stamp_ms: u64) -> u64 {
@@ -56,18 +69,41 @@ impl ClockLag {
     }
 }
 
+impl Base {
+    /// Converts a deadline in a command to the queue's time. The command was sent when the deadline's clock showed
+    /// `sent_ms`. A deadline of 0 is none, and a `sent_ms` of 0 is unknown.
+    pub(crate) fn to_queue_ms(&self, deadline_ms: u64, sent_ms: u64) -> u64 {
+        let has_same_time = sent_ms == 0 || sent_ms.abs_diff(self.now_ms) < SAME_TIME_MS;
+        if deadline_ms == 0 || has_same_time || self.version < version::CLOCK_LAG {
+            return deadline_ms;
+        }
+        deadline_ms.saturating_add(self.now_ms).saturating_sub(sent_ms).max(1)
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
+    fn lagging(lag_ms: Option<u64>) -> queue::ClockLag {
+        queue::ClockLag { lag_ms, follows_correction: false }
+    }
+
+    #[test]
+    fn a_correction_ages_nothing() {
+        let mut lag = ClockLag::default();
+        lag.record(queue::ClockLag { lag_ms: Some(0), follows_correction: true }, 7_000);
+        assert_eq!([1, 7_500].map(|stamp_ms| lag.age_start_ms(stamp_ms)), [7_000, 7_500]);
+    }
+
     #[test]
     fn the_end_of_a_lag_ages_only_what_was_stamped_before_its_beginning() {
         let mut lag = ClockLag::default();
-        lag.record(Some(0), 50);
-        lag.record(None, 100);
-        lag.record(Some(7_000), 200);
-        assert_eq!((lag.to_agreed_ms(300), lag.to_queue_ms(7_300)), (7_300, 300));
-        lag.record(Some(0), 7_400);
+        lag.record(lagging(Some(0)), 50);
+        lag.record(lagging(None), 100);
+        lag.record(lagging(Some(7_000)), 200);
+        assert_eq!(lag.to_agreed_ms(300), 7_300);
+        lag.record(lagging(Some(0)), 7_400);
         assert_eq!([99, 100, 399, 7_500].map(|stamp_ms| lag.age_start_ms(stamp_ms)), [99, 7_400, 7_400, 7_500]);
     }
 }

@@ -197,7 +197,7 @@ fn apply_system(machine: &mut impl MessageMachine, command: Command<'_>, out: &m
         Command::Tick => {}
         Command::ClockLag(recorded) => {
             let base = machine.base_mut();
-            base.clock_lag.record(recorded.lag_ms, base.now_ms);
+            base.clock_lag.record(recorded, base.now_ms);
         }
         Command::RemoveDeadLetters(exit, ref ranges) => {
             machine.base_mut().remove_dead_letters(exit, ranges);

@@ -355,8 +355,7 @@ impl QueueMachine {
             outcome: Outcome::modified(modify.is_failed, modify.is_undeliverable),
             until_ms: self
                 .base
-                .clock_lag
-                .to_queue_ms(modify.delivery_time_ms)
+                .to_queue_ms(modify.delivery_time_ms, modify.sent_ms)
                 .min(self.base.now_ms.saturating_add(DELAY_MS_MAX)),
         };
         // Repeated keys are removed once, not for each message.

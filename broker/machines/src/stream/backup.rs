@@ -10,6 +10,7 @@ use warren_proto::record::MessageTimes;
 use super::names::Names;
 use super::{Stream, StreamMachine};
 use crate::backup::Position;
+use crate::base::ClockLag;
 use crate::base::backup::{BackupReader, NO_MESSAGE, OpenPart, ReadEntry};
 
 /// A [`Position::index`] from here on is no log index, but counts the records with names.
@@ -19,6 +20,7 @@ const NAMES_MAX: usize = 1_000;
 
 pub(super) struct StreamReader {
     stream: Stream,
+    clock_lag: ClockLag,
     names: Vec<SavedNames>,
     /// What to copy next, and the offset of its first message.
     index: Option<u64>,
@@ -38,7 +40,14 @@ impl StreamReader {
             records(&snapshot.offsets).into_iter().map(|offsets| SavedNames { sequences: Vec::new(), offsets });
         let (stream, offset) = (snapshot.stream.clone(), snapshot.stream.first());
         let index = stream.entry_before(offset).map(|(index, _)| index);
-        Self { stream, names: sequences.chain(offsets).collect(), index, offset, part: OpenPart::default() }
+        Self {
+            stream,
+            clock_lag: snapshot.base.clock_lag,
+            names: sequences.chain(offsets).collect(),
+            index,
+            offset,
+            part: OpenPart::default(),
+        }
     }
 
     /// The index for the record with names at this position, if there is one.
@@ -75,10 +84,12 @@ impl BackupReader for StreamReader {
             let times = MessageTimes::of(&payload, time_ms);
             for span in self.stream.message_spans(index, &payload).into_iter().filter(|span| span.len > 0) {
                 let (time_ms, messages) = (times.at(span.start), Some(span.messages).filter(|messages| *messages != 1));
-                self.part.push(
-                    Restore { offset: self.offset, time_ms, messages, ..Restore::default() },
-                    span.payload(&payload),
-                );
+                let mut state = Restore { offset: self.offset, time_ms, messages, ..Restore::default() };
+                let age_start_ms = self.clock_lag.age_start_ms(time_ms);
+                if age_start_ms > time_ms {
+                    state.age_start_ms = age_start_ms;
+                }
+                self.part.push(state, span.payload(&payload));
                 self.offset += u64::from(span.messages);
             }
             self.index = self.stream.entry_after(index).or_else(|| self.names_at(0));

@@ -584,7 +584,9 @@ fn retention_leaves_out_the_jump_at_the_end_of_a_lag() {
         index += 1;
         let mut batch = BatchWriter::new(session(1), index);
         batch.publish(&Publish { body: &[Bytes::from_static(b"body")], ..Publish::default() });
-        let payload = [system(&Command::ClockLag(queue::ClockLag { lag_ms })), batch.finish()].concat();
+        let payload =
+            [system(&Command::ClockLag(queue::ClockLag { lag_ms, follows_correction: false })), batch.finish()]
+                .concat();
         let meta = Meta { index, term: 1, time_ms, version: version::CLOCK_LAG };
         machine.apply(&meta, &payload, &mut Vec::new());
         machine = machine_from_snapshot(&machine);

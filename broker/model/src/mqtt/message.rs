@@ -54,12 +54,12 @@ pub struct Outgoing {
 }
 
 impl Outgoing {
-    /// `now_ms` returns the milliseconds since 1970, or 0 if they are unknown. It is only called for a message that expires.
-    pub fn of(content: &Content<'_>, topics: Mapping, now_ms: fn() -> u64) -> Self {
+    /// `age_ms` returns the milliseconds since a time, or 0 if they are unknown. It is only called for a message that expires.
+    pub fn of(content: &Content<'_>, topics: Mapping, age_ms: fn(u64) -> u64) -> Self {
         let Message { stored, annotations, .. } = &content.message;
         // The queue decides about a message whose TTL is 0: it is delivered at once or never.
         let left_s = |ttl_ms: u64, received_ms: u64| {
-            let waited_ms = if received_ms == 0 { 0 } else { now_ms().saturating_sub(received_ms) };
+            let waited_ms = if received_ms == 0 { 0 } else { age_ms(received_ms) };
             u32::try_from(ttl_ms.max(1_000).saturating_sub(waited_ms).div_ceil(1_000)).unwrap_or(u32::MAX)
         };
         if let Some(Envelope { qos, retain, client_id, expiry, forwarded, .. }) = format::own_envelope(stored) {

@@ -16,6 +16,7 @@ use warren_host::up_ms;
 pub use warren_host::wall_ms;
 
 pub(crate) use self::agreement::Agreement;
+pub use self::agreement::{Memory, SKEW_MIN_MS};
 
 mod agreement;
 
@@ -45,6 +46,12 @@ pub fn agreed_ms() -> Option<u64> {
         ClockOffset::Agreed(offset_ms) => Some(own_ms().saturating_add_signed(offset_ms)),
         ClockOffset::Disputed { .. } => None,
     }
+}
+
+/// How many milliseconds have passed since the agreed time `since_ms`, without corrections. 0 while no time is agreed.
+pub fn age_ms(since_ms: u64) -> u64 {
+    let now_ms = agreed_ms().unwrap_or(0);
+    now_ms.saturating_sub(OFFSET.corrected_ms(since_ms))
 }
 
 /// The best guess of the time, in milliseconds since 1970: the agreed time, or else this node's. It can jump.

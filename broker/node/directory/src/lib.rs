@@ -18,6 +18,7 @@ pub mod files;
 pub mod mailbox;
 pub mod metadata;
 pub mod metrics;
+pub mod one_shot;
 pub mod reset;
 pub mod stage;
 pub mod statistics;

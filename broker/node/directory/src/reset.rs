@@ -14,8 +14,8 @@ use std::sync::{Mutex, PoisonError};
 
 use anyhow::Context as _;
 use warren_host::data_dir::{
-    CLUSTER_SIZE, DAMAGE, DIRECTORY, FORMAT, JOINED, LOG, OUTDATED, REBUILD, RECOVERED, REPLACED, SET_ASIDE, remove,
-    store_number,
+    CLOCK, CLUSTER_SIZE, DAMAGE, DIRECTORY, FORMAT, JOINED, LOG, OUTDATED, REBUILD, RECOVERED, REPLACED, SET_ASIDE,
+    remove, store_number,
 };
 
 use crate::stage::Stage;
@@ -50,9 +50,21 @@ pub fn finish(data_dir: &Path) -> anyhow::Result<()> {
         return Ok(());
     }
     mark_blank(data_dir)?;
-    for name in
-        [LOG, CLUSTER_SIZE, FORMAT, JOINED, RECOVERED, DIRECTORY, DAMAGE, OUTDATED, REBUILD, SET_ASIDE, REPLACED, MARK]
-    {
+    for name in [
+        LOG,
+        CLUSTER_SIZE,
+        FORMAT,
+        JOINED,
+        RECOVERED,
+        DIRECTORY,
+        DAMAGE,
+        OUTDATED,
+        REBUILD,
+        SET_ASIDE,
+        REPLACED,
+        CLOCK,
+        MARK,
+    ] {
         remove(&data_dir.join(name))?;
     }
     Ok(())

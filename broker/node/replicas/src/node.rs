@@ -116,12 +116,14 @@ impl NodeInbox {
                 self.alarms.report(from, alarms);
             }
             Kind::ClockQuery(query) => {
-                let answer = ClockReading { asked_ms: query.asked_ms, time_ms: clock::own_ms() };
+                let opinion = Some(clock::OFFSET.opinion());
+                let answer = ClockReading { asked_ms: query.asked_ms, time_ms: clock::own_ms(), opinion };
                 self.directory.tell(from, Kind::ClockReading(answer));
             }
             Kind::ClockReading(answer) => {
-                if let Some(off_ms) = clock::offset_ms(answer.asked_ms, answer.time_ms, clock::own_ms()) {
-                    self.directory.compare_clock(from, off_ms);
+                let now_ms = clock::own_ms();
+                if let Some(off_ms) = clock::offset_ms(answer.asked_ms, answer.time_ms, now_ms) {
+                    self.directory.compare_clock(from, off_ms, answer.opinion.unwrap_or_default(), now_ms);
                 }
             }
             Kind::DiskReport(report) => self.disk_watch.receive(from, report),
@@ -230,8 +232,9 @@ impl Inbox for NodeInbox {
 
     fn introduced(&self, peer: Introduction) {
         if peer.time_ms > 0 {
-            let off_ms = peer.time_ms.cast_signed().saturating_sub(clock::own_ms().cast_signed());
-            self.directory.compare_clock(peer.node, off_ms);
+            let now_ms = clock::own_ms();
+            let off_ms = peer.time_ms.cast_signed().saturating_sub(now_ms.cast_signed());
+            self.directory.compare_clock(peer.node, off_ms, peer.clock_opinion, now_ms);
         }
         // The mailbox bound can be ignored: one message per stream that a peer opens.
         self.send_peer_event(PeerEvent::Introduced(peer));

@@ -12,7 +12,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 use warren_admin_api::{BackupCall, Cause};
 use warren_cluster::NodeId;
 use warren_cluster::transport::AdminAnswer;
-use warren_directory::clock::{now_ms, own_ms};
+use warren_directory::clock::{self, own_ms};
 use warren_directory::directory::Inbound;
 use warren_machines::backup::{Ask, PATIENCE_MS, Reply, Step};
 use warren_machines::metadata::{Change, Kind, Purpose, Queue};
@@ -29,6 +29,13 @@ mod restore;
 const STEP_TIMEOUT: Duration = Duration::from_millis(PATIENCE_MS / 2);
 /// The pause before a question is repeated that a full link has refused.
 const PAUSE: Duration = Duration::from_millis(50);
+
+/// The cluster's time. Without one, the deadlines in a backup would mean nothing, and neither a backup nor a restore runs.
+fn agreed_ms() -> Result<u64, Failure> {
+    let text = "most nodes' clocks do not agree on the time: start the nodes that are down, or set the wrong clock and \
+                restart its node";
+    clock::agreed_ms().ok_or_else(|| Failure::new(Cause::Failed, text))
+}
 
 impl Admin {
     /// Answers the tool's calls until it disconnects.
@@ -68,7 +75,7 @@ impl Admin {
         queues.sort_by_key(|queue| role(queue));
         let (groups, queues): (Vec<u64>, _) = queues.iter().map(|queue| (queue.group, listed(queue))).unzip();
         let version = self.view.catalog().version().into();
-        let header = Header { version, time_ms: now_ms(), definitions: definitions.to_string(), queues };
+        let header = Header { version, time_ms: agreed_ms()?, definitions: definitions.to_string(), queues };
         send(tool, &groups, &Record { kind: Some(record::Kind::Header(header)) }.encode_to_vec()).await
     }
 

@@ -3,13 +3,22 @@
 use futures_util::future::{BoxFuture, FutureExt as _};
 use serde_json::json;
 use warren_admin_api::{Cause, Request};
+use warren_directory::one_shot::{NoReply, ask_queue};
 use warren_machines::metadata::{Change, Kind, Outcome, Queue, Refusal};
 use warren_proto::queue::{self, reply::Kind as Reply};
 use warren_proto::record::Command;
 
 use super::local::Replica;
-use super::one_shot::{NoReply, ask_queue};
 use super::{Admin, Failure, Rows, author};
+
+/// What an operator is told about a queue that has not replied.
+pub(crate) fn unanswered(cause: NoReply) -> Failure {
+    match cause {
+        NoReply::Deleted => Failure::invalid("the queue was deleted meanwhile"),
+        NoReply::Crashed => Failure::new(Cause::Unavailable, "the queue has crashed: resume it, or delete it"),
+        NoReply::Unavailable => Failure::unavailable(),
+    }
+}
 
 impl Admin {
     /// Submits a change to the metadata.
@@ -53,7 +62,7 @@ impl Admin {
         if let Some(key) = message_group {
             return self.purge_message_group(&queue, key).await;
         }
-        match ask_queue(self.directory.clone(), queue.group, &Command::Purge).await? {
+        match ask_queue(self.directory.clone(), queue.group, &Command::Purge).await.map_err(unanswered)? {
             Reply::Purged(_) => Ok(Vec::new()),
             _ => Err(Failure::unavailable()),
         }

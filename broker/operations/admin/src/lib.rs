@@ -66,7 +66,6 @@ mod message_groups;
 mod migration;
 mod node;
 mod nodes;
-mod one_shot;
 mod partitions;
 mod peek;
 pub mod protocols;

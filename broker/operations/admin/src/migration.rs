@@ -25,6 +25,7 @@ use warren_bridge::migration::driver::{Driver, needs_shovel};
 use warren_bridge::migration::{Relays, shovel_name};
 use warren_config::Config;
 use warren_directory::clock;
+use warren_directory::one_shot::ask_queue;
 use warren_machines::metadata::migration::{Account, Migration, Stage, Switch, Way};
 use warren_machines::metadata::{Access, Permission, View};
 use warren_model::name::VhostName;
@@ -38,7 +39,6 @@ use self::source::{Api, items, shown, text};
 use self::survey::{Listing, describe_own, setting};
 use super::local::Question;
 use super::members::leader_of;
-use super::one_shot::ask_queue;
 use super::{Admin, Failure, NodeFacts, Rows, json};
 
 mod findings;

@@ -2,13 +2,13 @@
 
 use serde_json::{Map, Value, json};
 use warren_admin_api::Cause;
+use warren_directory::one_shot::ask_for_message;
 use warren_machines::metadata::Kind;
 use warren_model::message::Message;
 use warren_proto::queue::{self, reply::Kind as Reply};
 use warren_proto::record::{Command, Delivery};
 
 use super::definitions::arguments::properties_to_json;
-use super::one_shot::ask_for_message;
 use super::{Admin, Failure, Rows, json};
 
 /// Bytes of the body that are shown.
@@ -24,7 +24,7 @@ impl Admin {
             return Err(refused("Cannot peek into a stream"));
         }
         let get = Command::Get(queue::Get { no_ack: true, peek_position: position, is_acked_by_session: false });
-        match ask_for_message(self.directory.clone(), queue.group, &get).await? {
+        match ask_for_message(self.directory.clone(), queue.group, &get).await.map_err(crate::changes::unanswered)? {
             (Reply::GetOk(_), Some(delivery)) => {
                 let message = Message::read(&delivery.payload).map_err(|_| refused("the message cannot be read"))?;
                 Ok(vec![json(&fields(&message, &delivery))])

@@ -7,13 +7,13 @@ use tokio::sync::oneshot;
 use warren_admin_api::{BrowsedRow, Failure, MessageRow, Request, Rows, Scan};
 use warren_config::protocols::Section;
 use warren_directory::directory::Inbound;
+use warren_directory::one_shot::ask_queue;
 use warren_proto::queue::reply::Kind as Reply;
 use warren_proto::record::Command;
 use warren_replicas::queue::Kinds;
 
 use super::browse::Projection;
 use super::local::Question;
-use super::one_shot::ask_queue;
 use super::{Admin, NODES_TIMEOUT, json};
 
 /// What the node's protocols add.
@@ -81,7 +81,10 @@ impl Admin {
 
     /// Calls a queue's machine on any node, and returns its answer.
     pub async fn call_machine(&self, group: u64, request: &[u8]) -> Result<bytes::Bytes, Failure> {
-        match ask_queue(self.directory.clone(), group, &Command::Call { offset: 0, payload: &[], request }).await? {
+        match ask_queue(self.directory.clone(), group, &Command::Call { offset: 0, payload: &[], request })
+            .await
+            .map_err(crate::changes::unanswered)?
+        {
             Reply::Answer(answer) => Ok(answer),
             _ => Err(Failure::unavailable()),
         }

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
-use warren_directory::clock::wall_ms;
+use warren_directory::clock;
 use warren_machines::auth::{BackendKind, Caller, Credentials, Denial, Password, Principal, may_connect_from};
 use warren_machines::metadata::User;
 use warren_session::logins::Trace;
@@ -56,12 +56,12 @@ impl Api {
 
     async fn check_bearer(&self, peer: IpAddr, vhost: Option<&str>, token: &str) -> Result<Principal, Response> {
         let catalog = self.admin.catalog();
-        if let Some((user, _)) = sign_in::verify(&catalog, token, wall_ms()) {
+        if let Some((user, _)) = sign_in::verify(&catalog, token, clock::now_ms()) {
             let is_in_chain = self.admin.logins().http_chain.contains(&BackendKind::Internal.into());
             return is_in_chain.then(|| Principal::local(user.name.clone())).ok_or_else(refused);
         }
         if let Some(sealed::Token { sign_in, authn, user, secret }) = sealed::open(&catalog, token) {
-            sign_in.check(&catalog, wall_ms())?;
+            sign_in.check(&catalog, clock::now_ms())?;
             let principal = self.try_backend(authn, &credentials(peer, vhost, &user, &secret)).await?;
             return (principal.user_key() == sign_in.user_key).then_some(principal).ok_or_else(refused);
         }
@@ -96,7 +96,7 @@ impl Api {
 
     /// Checks what the chain leaves to its callers.
     pub(super) fn admit(&self, principal: Principal, peer: IpAddr) -> Result<Caller, Response> {
-        if principal.has_expired(wall_ms()) {
+        if principal.has_expired(clock::now_ms()) {
             return Err(refused());
         }
         if !may_connect_from(&principal.name, peer, &self.limits().loopback_users) {
@@ -126,7 +126,7 @@ pub(super) fn refused() -> Response {
 pub(super) fn may_log() -> bool {
     const LINES_PER_S_MAX: u64 = 20;
     thread_local!(static LOGGED: Cell<(u64, u64)> = const { Cell::new((0, 0)) });
-    let (now_s, (second, lines)) = (wall_ms() / 1_000, LOGGED.get());
+    let (now_s, (second, lines)) = (clock::now_ms() / 1_000, LOGGED.get());
     let lines = if second == now_s { lines + 1 } else { 1 };
     LOGGED.set((now_s, lines));
     lines <= LINES_PER_S_MAX

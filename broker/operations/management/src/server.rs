@@ -28,7 +28,7 @@ use warren_cluster::admission::{Admission, Ticket, source_of};
 use warren_cluster::tls::Credentials;
 use warren_config::listeners::{self, Serves};
 use warren_config::{Config, Prometheus};
-use warren_directory::clock::wall_ms;
+use warren_directory::clock;
 use warren_directory::contain::contain_future;
 use warren_directory::files::Sockets;
 use warren_machines::auth::Caller;
@@ -373,7 +373,7 @@ impl Server {
                 permit = Some(Rc::new(self.api.budget_of(user).heavy.acquire(user.principal.user_key(), 1).await));
             }
             // A client must not outlast its token by sending the body slowly.
-            if user.principal.has_expired(wall_ms()) {
+            if user.principal.has_expired(clock::now_ms()) {
                 return Err(refused());
             }
         }

@@ -13,7 +13,7 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64;
 use hmac::{Hmac, Mac as _};
 use serde_json::json;
 use sha2::Sha256;
-use warren_directory::clock::wall_ms;
+use warren_directory::clock;
 use warren_machines::metadata::{Catalog, Change, RevokedTokens, User};
 
 use self::sealed::{SignIn, Token};
@@ -77,7 +77,7 @@ pub(super) async fn begin(api: Rc<Api>, call: Call) -> Handled {
     let longest_s = 60 * api.rules.session_timeout_min;
     let lifetime_s = call.fields()?.integer("expires_in")?.unwrap_or(longest_s);
     let lifetime_s = lifetime_s.clamp(1, longest_s).unsigned_abs();
-    let (catalog, now_ms, principal) = (api.admin.catalog(), wall_ms(), &user.principal);
+    let (catalog, now_ms, principal) = (api.admin.catalog(), clock::now_ms(), &user.principal);
     let lifetime_s = lifetime_s.min(principal.expires_ms.unwrap_or(u64::MAX).saturating_sub(now_ms) / 1_000);
     let token = match account {
         Some(account) => issue(&catalog, account, now_ms, lifetime_s).ok_or_else(no_key)?,
@@ -96,12 +96,12 @@ fn secret_json(body: &serde_json::Value) -> Response {
 /// Asks no backend, so that a user can sign out who has lost all tags, or whose backend is down.
 pub(super) async fn end(api: Rc<Api>, call: Call) -> Handled {
     let (catalog, token) = (api.admin.catalog(), call.header("authorization").and_then(bearer).ok_or_else(refused)?);
-    if let Some((user, token)) = verify(&catalog, token, wall_ms()) {
+    if let Some((user, token)) = verify(&catalog, token, clock::now_ms()) {
         api.admin.submit(Change::RevokeToken { user: user.name.clone(), token }).await?;
         return Ok(Response::done());
     }
     let Token { sign_in, .. } = sealed::open(&catalog, token).ok_or_else(refused)?;
-    sign_in.check(&catalog, wall_ms())?;
+    sign_in.check(&catalog, clock::now_ms())?;
     api.admin.submit(sign_in.revocation()).await?;
     let url = provider::sign_out_url(&api, &call, &sign_in).await;
     Ok(url.map_or_else(Response::done, |url| secret_json(&json!({"url": url}))))

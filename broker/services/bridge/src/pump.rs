@@ -264,6 +264,9 @@ impl Pump {
                 Some(Event::Delivered(mut message)) if message.tag > self.last_tag => {
                     self.is_counted |= self.last_tag == 0 && source.view().is_none() && delivery_count(&message) > 0;
                     (self.last_tag, self.is_idle) = (message.tag, false);
+                    if self.plan.is_stream && source.view().is_none() {
+                        self.check_offset(&message)?;
+                    }
                     if !edit(&mut message)? {
                         self.unacked.insert(message.tag, input.now_ms);
                         continue;
@@ -288,6 +291,20 @@ impl Pump {
             }
         }
         Ok(true)
+    }
+
+    /// Fails, and forgets the offset, if a remote stream delivers a message from before it. That stream was made anew, and the
+    /// shovel has missed its first messages.
+    fn check_offset(&mut self, message: &Message) -> Result<()> {
+        let Some((offset, expected)) = offset_of(message)?.zip(self.next_offset) else { return Ok(()) };
+        if offset >= expected {
+            return Ok(());
+        }
+        self.next_offset = None;
+        self.progress.offset = None;
+        self.memory.checkpoint.offset = None;
+        self.request = None;
+        Err(Error::new(format!("the source stream is a new one: it has sent offset {offset} in place of {expected}")))
     }
 
     fn on_answer(&mut self, (ready, consumers): (u64, u64), now_ms: u64) {

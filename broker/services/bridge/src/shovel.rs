@@ -3,11 +3,16 @@
 use std::future::pending;
 use std::time::Duration;
 
+use prost::Message as _;
 use warren_client::methods::{declaration, flagged_declaration, queue_binding, queue_deletion};
 use warren_codec::amqp091::{Method, ReplyCode, ShortStr, Table, Value};
 use warren_directory::clock;
+use warren_directory::one_shot::ask_queue;
 use warren_machines::metadata::arguments::age_ms;
 use warren_machines::metadata::{Checkpoint, Destination, Kind, StreamStart};
+use warren_proto::queue::{StreamAnswer, StreamFrom, StreamRequest, reply, stream_request};
+use warren_proto::record::Command;
+use warren_proto::version;
 
 use crate::definition::{Address, Bridge, Job, Shovel};
 use crate::end::{Dial, End};
@@ -132,7 +137,17 @@ async fn connect(run: &Run, dial: Dial<'_>, shovel: &Shovel) -> Result<Connected
         // A shovel that is about to move has not started to read.
         dial.context.next_decision().await;
         let group = source.view().and_then(|view| Some(view.queue(&source.uri.vhost, &queue)?.group));
-        run.memory.send_modify(|memory| resume(shovel, group, &mut memory.checkpoint, &mut arguments));
+        let mut checkpoint = run.memory.borrow().checkpoint;
+        let is_first_start = checkpoint.stream.is_none_or(|start| start.source != source_number(shovel));
+        resume(shovel, group, &mut checkpoint, &mut arguments);
+        let starts_at_end = arguments.get(STREAM_OFFSET).is_none_or(|start| start.as_str() == Some("next"));
+        if is_first_start
+            && starts_at_end
+            && let Some(group) = group
+        {
+            checkpoint.offset = next_offset(dial, group).await?;
+        }
+        run.memory.send_modify(|memory| memory.checkpoint = checkpoint);
     } else {
         run.memory.send_modify(|memory| (memory.checkpoint.stream, memory.checkpoint.offset) = (None, None));
     }
@@ -200,12 +215,29 @@ fn rewind_if_gone(run: &Run, error: &Error) {
     }
 }
 
+/// The offset that the next message of a local stream will have. Unlike the time of the shovel's start, it marks the same place
+/// whatever the clocks say. `None` while the cluster's formats are too old to ask for it.
+async fn next_offset(dial: Dial<'_>, group: u64) -> Result<Option<u64>> {
+    if dial.context.catalog().version() < version::STREAM_PROTOCOL {
+        return Ok(None);
+    }
+    let kind = stream_request::Kind::Resolve(StreamFrom::default());
+    let request = StreamRequest { kind: Some(kind), ..StreamRequest::default() }.encode_to_vec();
+    let call = Command::Call { offset: 0, payload: &[], request: &request };
+    let answer = match ask_queue(dial.context.shared.directory.clone(), group, &call).await {
+        Ok(reply::Kind::Answer(answer)) => StreamAnswer::decode(answer).ok(),
+        Ok(_) | Err(_) => None,
+    };
+    let answer = answer.ok_or_else(|| Error::new("the source stream does not answer"))?;
+    Ok(Some(answer.next))
+}
+
 /// Makes a stream's consumer start where the shovel's first one did. The pump prefers the checkpoint's offset, if any.
 fn resume(shovel: &Shovel, group: Option<u64>, checkpoint: &mut Checkpoint, arguments: &mut Table) {
     let source = source_number(shovel);
     let Some(start) = checkpoint.stream.as_mut().filter(|start| start.source == source) else {
         (checkpoint.stream, checkpoint.offset) =
-            (Some(StreamStart { source, group, time_s: clock::wall_ms() / 1_000 }), None);
+            (Some(StreamStart { source, group, time_s: clock::now_ms() / 1_000 }), None);
         return;
     };
     // The stream was deleted and declared again, so all its messages are new.

@@ -85,7 +85,7 @@ impl Bridges {
         let mut leases = Leases::new(NodeIncarnation { node: directory.node(), incarnation: directory.incarnation() });
         let (mut stops, ended) = (BTreeMap::new(), Rc::new(RefCell::new(Vec::new())));
         loop {
-            let (began, now_ms) = (Instant::now(), clock::now_ms());
+            let (began, now_ms) = (Instant::now(), clock::own_ms());
             for number in ended.take() {
                 leases.on_ended(number);
                 stops.remove(&number);

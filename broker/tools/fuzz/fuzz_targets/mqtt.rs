@@ -54,7 +54,7 @@ fn deliver(publish: &Publish) {
     record::Publish { format, properties: &head.properties, body, ..Default::default() }.encode(&mut stored);
     let stored = stored.freeze();
     let content = Content::read(&stored, None).expect("a stored message is well-formed");
-    let outgoing = Outgoing::of(&content, Mapping::Plain, || 2);
+    let outgoing = Outgoing::of(&content, Mapping::Plain, |_| 1);
     assert_eq!((&outgoing.forwarded, &outgoing.payload), (&properties.forwarded, payload));
     peek_properties(&content.properties().to_vec().into()).expect("converted properties are well-formed");
     let mut sections = BytesMut::new();

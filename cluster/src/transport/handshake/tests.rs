@@ -17,6 +17,7 @@ fn identity(name: &str, node: NodeId, secret: &'static str) -> Identity {
         versions: Versions::default(),
         secret: Secret::new(secret.as_bytes()),
         now_ms: || 1_000,
+        clock_opinion: Default::default,
     }
 }
 
@@ -254,6 +255,7 @@ fn an_authenticated_non_member_exchanges_membership_views() {
         recovery_epoch: Some(7),
         lists_us: Some(true),
         time_ms: 1_000,
+        clock_opinion: Default::default(),
         our_incarnation: 0,
     };
     assert_eq!(proven.introduction, said);

@@ -57,7 +57,7 @@ fn content(payload: &Bytes) -> Content<'_> {
 }
 
 fn to_mqtt(payload: &Bytes) -> Outgoing {
-    Outgoing::of(&content(payload), Mapping::Plain, || NOW_MS)
+    Outgoing::of(&content(payload), Mapping::Plain, |since_ms| NOW_MS.saturating_sub(since_ms))
 }
 
 fn to_091(payload: &Bytes) -> types::Properties {
@@ -93,7 +93,7 @@ fn nothing_is_lost_or_copied_between_mqtt_clients() {
     let sent =
         [&[PAYLOAD_FORMAT, 1], &forwarded(&[(RESPONSE_TOPIC, b"a.b")], &[("b", "1"), ("a", ""), ("b", "2")])[..]];
     let payload = from_mqtt(Qos::AtLeastOnce, None, sent.concat().into());
-    let got = Outgoing::of(&content(&payload), Mapping::Plain, || panic!("the message does not expire"));
+    let got = Outgoing::of(&content(&payload), Mapping::Plain, |_| panic!("the message does not expire"));
     assert_eq!((got.qos, got.retain, got.expiry_s), (Qos::AtLeastOnce, true, None));
     assert_eq!([&got.client_id[..], &got.forwarded, &got.payload], [b"c", &sent.concat()[..], b"body"]);
     assert!(

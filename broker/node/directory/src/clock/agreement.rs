@@ -4,22 +4,39 @@
 //! A clock is *backed* if those of most voters are close to it. A voter that is not heard counts against every clock.
 //!
 //! An agreement lasts for the life of the process, because the node's clock does not jump. Only another one replaces it.
+//!
+//! If the new time is later, that is a [`Correction`], and no time that has passed. A node learns of one in four ways:
+//!
+//! - It sees its own agreement jump.
+//! - It has just started, and agrees on a later time than a peer that still has the old agreement.
+//! - It has just started, and a majority has the time to which its wall clock was set while it last ran.
+//! - A peer tells it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use warren_cluster::NodeId;
 use warren_cluster::group::ClockOffset;
+use warren_proto::group::{ClockOpinion, Correction};
 
 use super::{QUERY_INTERVAL_MS, ROUND_TRIP_MAX_MS};
 
 /// Clocks that differ by less than this many milliseconds agree. Smaller skew is left to the operators, because network
 /// delay distorts the measurement.
-const SKEW_MIN_MS: u64 = 10_000;
+pub const SKEW_MIN_MS: u64 = 10_000;
 /// A node stays skewed until its skew is below this. Without the hysteresis, a clock that has drifted to
 /// [`SKEW_MIN_MS`] would change its state with every measurement.
 const SKEW_END_MS: u64 = SKEW_MIN_MS / 2;
 /// A reading votes for this long, which allows for two lost answers. After that its node may have another clock.
 const READING_MS: u64 = 3 * QUERY_INTERVAL_MS;
+
+/// What a node knows about the time from before its start.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Memory {
+    /// The latest correction that it knew.
+    pub correction: Correction,
+    /// Its clock had the agreed time, and then its wall clock was set forward.
+    pub wall_clock_set: Option<Correction>,
+}
 
 /// One node's view of the clocks of its cluster. All offsets are relative to its own clock.
 #[derive(Debug)]
@@ -30,11 +47,16 @@ pub(crate) struct Agreement {
     readings: BTreeMap<NodeId, Reading>,
     agreed_ms: Option<i64>,
     skewed: BTreeSet<NodeId>,
+    correction: Correction,
+    /// See [`Memory::wall_clock_set`]. `None` once a majority has had this node's time.
+    wall_clock_set: Option<Correction>,
 }
 
 #[derive(Clone, Copy, Debug)]
 struct Reading {
     offset_ms: i64,
+    /// The offset of the time that the peer took for the agreed one.
+    agreed_ms: Option<i64>,
     taken_ms: u64,
 }
 
@@ -45,8 +67,20 @@ impl Reading {
 }
 
 impl Agreement {
-    pub(crate) fn new(own: NodeId) -> Self {
-        Self { own, voters: BTreeSet::new(), readings: BTreeMap::new(), agreed_ms: None, skewed: BTreeSet::new() }
+    pub(crate) fn new(own: NodeId, memory: Memory) -> Self {
+        Self {
+            own,
+            voters: BTreeSet::new(),
+            readings: BTreeMap::new(),
+            agreed_ms: None,
+            skewed: BTreeSet::new(),
+            correction: memory.correction,
+            wall_clock_set: memory.wall_clock_set,
+        }
+    }
+
+    pub(crate) fn correction(&self) -> Correction {
+        self.correction
     }
 
     pub(crate) fn offset(&self) -> ClockOffset {
@@ -71,11 +105,54 @@ impl Agreement {
     }
 
     /// Records that the clock of `node` is `offset_ms` ahead of this node's, which shows `now_ms`.
-    pub(crate) fn compare(&mut self, node: NodeId, offset_ms: i64, now_ms: u64) {
-        if node != self.own {
-            self.readings.insert(node, Reading { offset_ms, taken_ms: now_ms });
-            self.decide(now_ms);
+    pub(crate) fn compare(&mut self, node: NodeId, offset_ms: i64, opinion: ClockOpinion, now_ms: u64) {
+        if node == self.own {
+            return;
         }
+        let agreed_ms = opinion.agreed_offset_ms.map(|agreed_ms| offset_ms.saturating_add(agreed_ms));
+        self.readings.insert(node, Reading { offset_ms, agreed_ms, taken_ms: now_ms });
+
+        let told = opinion.correction.unwrap_or_default();
+        if !self.is_in_future(told, now_ms) {
+            self.correction.at_ms = self.correction.at_ms.max(told.at_ms);
+            self.correction.by_ms = self.correction.by_ms.max(told.by_ms);
+        }
+        self.decide(now_ms);
+    }
+
+    /// Whether the agreed time has not reached a correction. Then that is not in force here yet, or was taken back.
+    fn is_in_future(&self, correction: Correction, now_ms: u64) -> bool {
+        let Some(agreed_ms) = self.agreed_ms else { return false };
+        correction.at_ms > now_ms.saturating_add_signed(agreed_ms).saturating_add(SKEW_MIN_MS)
+    }
+
+    /// Goes on with the time that is `elected_ms` ahead of this node's clock, and notes whether that is a correction.
+    fn adopt(&mut self, elected_ms: i64, now_ms: u64) {
+        let before_ms = self.agreed_ms.replace(elected_ms);
+        if self.is_in_future(self.correction, now_ms) {
+            self.correction = Correction::default();
+        }
+
+        let fresh = self.readings.values().filter(|reading| reading.is_fresh(now_ms));
+        let mut former_ms = before_ms.or(fresh.filter_map(|reading| reading.agreed_ms).min());
+        if elected_ms == 0
+            && let Some(set) = self.wall_clock_set.take()
+            && self.correction.at_ms < set.at_ms
+        {
+            former_ms = Some(former_ms.unwrap_or(0).min(-set.by_ms.cast_signed()));
+        }
+        let Some(former_ms) = former_ms else { return };
+        let jump_ms = elected_ms.saturating_sub(former_ms).max(0).unsigned_abs();
+        if jump_ms < SKEW_MIN_MS {
+            return;
+        }
+
+        // A peer may have told this node of the same jump. To count one twice would only make deadlines late.
+        let at_ms = now_ms.saturating_add_signed(elected_ms);
+        let known = self.correction;
+        let is_known = at_ms.abs_diff(known.at_ms) < READING_MS && known.by_ms.saturating_add(SKEW_MIN_MS) > jump_ms;
+        let by_ms = if is_known { known.by_ms.max(jump_ms) } else { known.by_ms.saturating_add(jump_ms) };
+        self.correction = Correction { at_ms: at_ms.max(known.at_ms), by_ms };
     }
 
     fn decide(&mut self, now_ms: u64) {
@@ -90,7 +167,9 @@ impl Agreement {
             }
         }
         let elected_ms = self.elect(&votes);
-        self.agreed_ms = elected_ms.or(self.agreed_ms);
+        if let Some(elected_ms) = elected_ms {
+            self.adopt(elected_ms, now_ms);
+        }
 
         // If all voters are heard and no majority of them agrees, no node is a better leader than another.
         if elected_ms.is_none() && votes.len() > 1 && votes.len() == self.voters.len() {
@@ -152,10 +231,10 @@ mod tests {
 
     /// The view of node 1 among `voters` nodes, after it has heard these offsets from the nodes 2, 3 and so on.
     fn after(voters: NodeId, offsets: &[i64]) -> Agreement {
-        let mut agreement = Agreement::new(1);
+        let mut agreement = Agreement::new(1, Memory::default());
         agreement.set_voters(&Vec::from_iter(1..=voters), 0);
         for (node, offset_ms) in (2..).zip(offsets) {
-            agreement.compare(node, *offset_ms, 0);
+            agreement.compare(node, *offset_ms, ClockOpinion::default(), 0);
         }
         agreement
     }
@@ -168,7 +247,7 @@ mod tests {
 
     #[test]
     fn only_a_majority_of_all_voters_agrees_on_a_time() {
-        check(&Agreement::new(1), Disputed { earliest_ms: 0 }, &[]);
+        check(&Agreement::new(1, Memory::default()), Disputed { earliest_ms: 0 }, &[]);
         check(&after(1, &[]), Agreed(0), &[]);
         check(&after(2, &[HOUR]), Disputed { earliest_ms: 0 }, &[]);
         check(&after(3, &[]), Disputed { earliest_ms: 0 }, &[]);
@@ -187,7 +266,7 @@ mod tests {
     fn an_agreement_outlasts_its_voters_but_their_readings_do_not() {
         let mut agreement = after(3, &[0, HOUR]);
         // Node 3 is gone, and much later node 2 starts with the same wrong clock.
-        agreement.compare(2, HOUR, READING_MS);
+        agreement.compare(2, HOUR, ClockOpinion::default(), READING_MS);
         check(&agreement, Agreed(0), &[2, 3]);
 
         let mut agreement = after(3, &[HOUR, HOUR]);
@@ -198,7 +277,7 @@ mod tests {
     #[test]
     fn no_node_is_skewed_once_all_clocks_differ() {
         let mut agreement = after(3, &[HOUR, HOUR]);
-        agreement.compare(3, -HOUR, 0);
+        agreement.compare(3, -HOUR, ClockOpinion::default(), 0);
         check(&agreement, Agreed(HOUR), &[]);
     }
 
@@ -208,9 +287,68 @@ mod tests {
         for (offset_ms, agreed_ms) in
             [(-9_990, 0), (-10_010, -10_010), (-9_990, -10_010), (-12_000, -12_000), (-4_000, 0)]
         {
-            agreement.compare(2, offset_ms, 0);
-            agreement.compare(3, offset_ms, 0);
+            agreement.compare(2, offset_ms, ClockOpinion::default(), 0);
+            agreement.compare(3, offset_ms, ClockOpinion::default(), 0);
             check(&agreement, Agreed(agreed_ms), if agreed_ms == 0 { &[] } else { &[1] });
+        }
+    }
+
+    const NOW: u64 = 1_000 * HOUR.unsigned_abs();
+    const CORRECTED: Correction = Correction { at_ms: NOW, by_ms: HOUR.unsigned_abs() };
+
+    fn opinion(agreed_offset_ms: i64, correction: Correction) -> ClockOpinion {
+        ClockOpinion { agreed_offset_ms: Some(agreed_offset_ms), correction: Some(correction) }
+    }
+
+    fn started(voters: &[NodeId], memory: Memory) -> Agreement {
+        let mut agreement = Agreement::new(1, memory);
+        agreement.set_voters(voters, NOW);
+        agreement
+    }
+
+    #[test]
+    fn a_node_that_sees_the_agreed_time_jump_forward_notes_the_correction_once() {
+        let mut agreement = started(&[1, 2, 3], Memory::default());
+        for node in [2, 3] {
+            agreement.compare(node, -HOUR, opinion(0, Correction::default()), NOW);
+        }
+        assert_eq!(agreement.correction(), Correction::default());
+
+        for _ in 0..2 {
+            agreement.compare(2, 0, opinion(0, CORRECTED), NOW);
+            assert_eq!((agreement.offset(), agreement.correction()), (Agreed(0), CORRECTED));
+        }
+    }
+
+    #[test]
+    fn a_node_that_starts_learns_of_a_correction_from_a_peer_before_and_after_its_jump() {
+        for told in [opinion(-HOUR, Correction::default()), opinion(0, CORRECTED)] {
+            let mut agreement = started(&[1, 2, 3], Memory::default());
+            agreement.compare(2, 0, told, NOW);
+            assert_eq!(agreement.correction(), CORRECTED, "{told:?}");
+        }
+    }
+
+    #[test]
+    fn a_wall_clock_that_was_set_is_a_correction_only_if_a_majority_has_its_time() {
+        let set = Correction { at_ms: NOW - 1, ..CORRECTED };
+        let memory = Memory { wall_clock_set: Some(set), ..Memory::default() };
+        assert_eq!(started(&[1], memory).correction(), CORRECTED);
+
+        let mut agreement = started(&[1, 2, 3], memory);
+        for node in [2, 3] {
+            agreement.compare(node, -HOUR, opinion(0, Correction::default()), NOW);
+        }
+        assert_eq!(agreement.correction(), Correction::default());
+    }
+
+    #[test]
+    fn a_correction_that_was_taken_back_is_forgotten() {
+        let wrong = Correction { at_ms: 2 * NOW, by_ms: NOW };
+        let mut agreement = started(&[1, 2, 3], Memory { correction: wrong, ..Memory::default() });
+        for _ in 0..2 {
+            agreement.compare(2, 0, opinion(0, wrong), NOW);
+            assert_eq!(agreement.correction(), Correction::default());
         }
     }
 }

@@ -4,9 +4,10 @@ use std::sync::{PoisonError, RwLock};
 
 use warren_cluster::NodeId;
 use warren_cluster::group::{ClockOffset, SharedClockOffset};
+use warren_proto::group::ClockOpinion;
 
 use super::{Directory, Inbound};
-use crate::clock::Agreement;
+use crate::clock::{Agreement, Memory};
 
 pub(super) struct Clocks {
     agreement: RwLock<Agreement>,
@@ -16,14 +17,15 @@ pub(super) struct Clocks {
 
 impl Clocks {
     pub(super) fn new(own: NodeId) -> Self {
-        Self { agreement: RwLock::new(Agreement::new(own)), offset: SharedClockOffset::default() }
+        Self { agreement: RwLock::new(Agreement::new(own, Memory::default())), offset: SharedClockOffset::default() }
     }
 }
 
 impl Directory {
-    /// Sets where the offset of this node's clock is published.
-    pub fn with_clock_offset(mut self, offset: SharedClockOffset) -> Self {
-        self.clocks.offset = offset;
+    /// Sets where the offset of this node's clock is published, and what the node knew before its start.
+    pub fn with_clock(mut self, offset: SharedClockOffset, memory: Memory) -> Self {
+        offset.set_correction(memory.correction);
+        self.clocks = Clocks { agreement: RwLock::new(Agreement::new(self.node, memory)), offset };
         self
     }
 
@@ -34,25 +36,33 @@ impl Directory {
     }
 
     /// Sets the voters of the metadata's group, a majority of which has to agree on the time. There must be at least one.
-    pub fn set_clock_voters(&self, voters: &[NodeId]) {
-        self.change_agreement(|agreement, now_ms| agreement.set_voters(voters, now_ms));
+    /// `now_ms` is this node's clock.
+    pub fn set_clock_voters(&self, voters: &[NodeId], now_ms: u64) {
+        self.change_agreement(|agreement| agreement.set_voters(voters, now_ms));
     }
 
-    /// Records that the clock of `node` is `offset_ms` ahead of this node's.
-    pub fn compare_clock(&self, node: NodeId, offset_ms: i64) {
-        self.change_agreement(|agreement, now_ms| agreement.compare(node, offset_ms, now_ms));
+    /// Records that the clock of `node` is `offset_ms` ahead of this node's, which shows `now_ms`.
+    pub fn compare_clock(&self, node: NodeId, offset_ms: i64, opinion: ClockOpinion, now_ms: u64) {
+        self.change_agreement(|agreement| agreement.compare(node, offset_ms, opinion, now_ms));
     }
 
-    fn change_agreement(&self, change: impl FnOnce(&mut Agreement, u64)) {
+    fn change_agreement(&self, change: impl FnOnce(&mut Agreement)) {
         let mut agreement = self.clocks.agreement.write().unwrap_or_else(PoisonError::into_inner);
         let skewed_before = agreement.skewed().clone();
-        change(&mut agreement, self.view.lease().now_ms());
+        let corrected_before_ms = agreement.correction().by_ms;
+        change(&mut agreement);
         let offset = agreement.offset();
+        let correction = agreement.correction();
+        self.clocks.offset.set_correction(correction);
         self.clocks.offset.set(offset);
         let skewed = agreement.skewed().clone();
         // The queues that are told may ask at once who is skewed.
         drop(agreement);
 
+        if correction.by_ms >= corrected_before_ms.saturating_add(crate::clock::SKEW_MIN_MS) {
+            let by_s = (correction.by_ms - corrected_before_ms) / 1_000;
+            tracing::info!(by_s, "the cluster's time was set forward; deadlines do not count that");
+        }
         if let ClockOffset::Agreed(offset_ms) = offset
             && skewed.contains(&self.node)
             && !skewed_before.contains(&self.node)

@@ -191,7 +191,7 @@ impl ReplicasActor {
                     ..Options::default()
                 },
             };
-            let metadata = match MetadataReplica::open(setup) {
+            let metadata = match MetadataReplica::open(setup, own_ms()) {
                 Ok(replica) => replica,
                 Err(error) => fatal::stop_group(&error),
             };

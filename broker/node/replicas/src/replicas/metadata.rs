@@ -281,12 +281,14 @@ pub struct MetadataReplica {
     /// Nodes that are about to leave the cluster, with the ticks since the last [`Inbound::NodeLeaving`].
     leaving: BTreeMap<NodeId, u32>,
     ticks: u64,
+    /// This node's clock when the replica was last driven.
+    now_ms: u64,
 }
 
 impl MetadataReplica {
     /// Opens the replica, and tells the peer links its cluster: they must not open earlier.
-    /// [`MetadataReplica::begin`] must follow.
-    pub fn open(setup: Setup) -> Result<Self, Error> {
+    /// [`MetadataReplica::begin`] must follow. `now_ms` is this node's clock.
+    pub fn open(setup: Setup, now_ms: u64) -> Result<Self, Error> {
         let machine = MetadataMachine::new();
         let options = Options {
             // A change is answered only when every reachable node has applied it, so followers must not lag.
@@ -340,6 +342,7 @@ impl MetadataReplica {
             conflict: None,
             leaving: BTreeMap::new(),
             ticks: 0,
+            now_ms,
         };
         replica.awaits_first_peer = !replica.has_no_data() && !replica.core().first_peers().is_empty();
         replica.publish_membership();
@@ -379,6 +382,7 @@ impl MetadataReplica {
     /// Proposes pending changes and applies committed entries. The caller must carry out the returned rollout before it
     /// passes anything else to the replica.
     pub fn drive(&mut self, now_ms: u64) -> Result<Option<Rollout>, Error> {
+        self.now_ms = now_ms;
         self.send_requests();
         // Not what is unapplied: that also waits for this node's own disk.
         let status = self.shell.status();

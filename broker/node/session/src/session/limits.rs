@@ -93,6 +93,8 @@ pub struct Limits {
     pub wall_ms: fn() -> u64,
     /// Milliseconds since 1970 as a majority of the nodes has them; 0 while their clocks disagree.
     pub agreed_ms: fn() -> u64,
+    /// How many milliseconds have passed since such a time; 0 while the clocks disagree.
+    pub age_ms: fn(u64) -> u64,
     /// Whether the kernel sends TCP keepalive probes to idle clients.
     pub keepalive: bool,
     /// Maximum number of queues in the cluster; a declaration beyond it is refused. 0: no limit.
@@ -191,6 +193,7 @@ impl Default for Limits {
             interceptors: Interceptors::default(),
             wall_ms: || 0,
             agreed_ms: || 0,
+            age_ms: |_| 0,
             keepalive: true,
             queues_max: 0,
             exchanges_max: 0,

@@ -73,6 +73,7 @@ impl Session {
     }
 
     fn modify(&mut self, group: u64, messages: &[u64], outcome: Outcome, modification: Modification<'_>) {
+        let sent_ms = if modification.delivery_time_ms.is_some() { (self.limits().wall_ms)() } else { 0 };
         let Some(queue) = self.queues.known(group) else { return };
         for messages in messages.chunks(BATCH_BYTES_MAX / size_of::<u64>()) {
             let modify = Modify {
@@ -81,6 +82,7 @@ impl Session {
                 is_undeliverable: matches!(outcome, Outcome::Discard | Outcome::Decline),
                 annotations: Bytes::copy_from_slice(modification.annotations),
                 delivery_time_ms: modification.delivery_time_ms.unwrap_or(0),
+                sent_ms,
             };
             queue.modify(modify, self.now_ms);
         }

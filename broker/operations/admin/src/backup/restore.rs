@@ -9,6 +9,7 @@ use prost::Message as _;
 use serde_json::Value;
 use warren_admin_api::{Cause, PreparedRow, RestoreCall};
 use warren_cluster::transport::AdminAnswer;
+use warren_directory::one_shot::{self, NoReply};
 use warren_machines::client::BATCH_BYTES_MAX;
 use warren_machines::metadata::{Catalog, Change, Queue, Refusal, place_hidden_queue};
 use warren_proto::backup::{self, Header, Part, Record, Role, record::Kind};
@@ -16,7 +17,6 @@ use warren_proto::record::{BatchWriter, Command, SessionId};
 
 use super::{STEP_TIMEOUT, keep, keep_vhost, listed, role, send};
 use crate::members::leader_of;
-use crate::one_shot::{self, NoReply};
 use crate::{Admin, Failure, Rows};
 
 /// The global parameter that names a cluster.
@@ -39,6 +39,7 @@ impl Admin {
     /// Checks the queues, and imports the definitions.
     async fn prepare(&self, header: Header, call: &RestoreCall) -> Result<PreparedRow, Failure> {
         self.submit(Change::NoOp).await?;
+        super::agreed_ms()?;
         let catalog = self.view.catalog();
         let (since, agreed) = (u16::try_from(header.version).unwrap_or(u16::MAX), catalog.version());
         if since > agreed {
@@ -141,6 +142,7 @@ impl Admin {
         if let Some(alarms) = [self.alarms.active()].into_iter().chain(reported).find(|alarms| alarms.is_any()) {
             return Err(failed(Cause::Unavailable, &format!("cannot be filled: a node is {}", alarms.reason())));
         }
+        let sent_ms = super::agreed_ms()?;
         let (mut batches, mut batch) = (Vec::new(), BatchWriter::new(SessionId::SYSTEM, 1));
         for (message, number) in part.messages.iter().zip(part.first..) {
             if batch.len() >= BATCH_BYTES_MAX {
@@ -155,6 +157,7 @@ impl Admin {
             // A delayed message keeps its due time.
             state.renews_expiry = call.keeps_expired && !queue.is_delay();
             (state.source, state.number) = (call.id, number);
+            state.sent_ms = sent_ms;
             let payload = &message.payload;
             batch.push(&Command::Restore { offset: 0, payload, state });
         }

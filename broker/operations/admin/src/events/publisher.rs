@@ -17,6 +17,7 @@ use warren_config::EventProtocol;
 use warren_directory::clock;
 use warren_directory::events::{CONNECTION_CLOSED, Event, Facts, Round, Tracker, count_dropped};
 use warren_directory::metrics::METRICS;
+use warren_directory::one_shot::ask_queue;
 use warren_machines::metadata::{
     Catalog, Change, DescribeVhost, EVENT_EXCHANGE, NodeIncarnation, Outcome, TrackedConnection,
 };
@@ -28,7 +29,6 @@ use warren_session::session::{Confirm, NackCause};
 
 use super::{INTERVAL, message};
 use crate::Admin;
-use crate::one_shot::ask_queue;
 
 /// How often a node that stops checks whether its events are published.
 const FLUSH_POLL: Duration = Duration::from_millis(20);

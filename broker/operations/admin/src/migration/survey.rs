@@ -11,13 +11,13 @@ use warren_bridge::State;
 use warren_bridge::definition::{SHOVEL, UPSTREAM};
 use warren_bridge::migration::driver::{QueueSurvey, SourceBridge, Survey, Take};
 use warren_bridge::migration::{Copier, Counted, Probe, RELAYED};
+use warren_directory::one_shot::ask_queue;
 use warren_machines::metadata::SetPermissions;
 use warren_machines::metadata::migration::{Migration, Source, Stage};
 use warren_proto::record::Command;
 use warren_session::session::describe::ConnectionInfo;
 
 use super::source::{Api, TIMEOUT, all, items, path, text};
-use crate::one_shot::ask_queue;
 use crate::{Admin, Failure};
 
 /// How the name of the source's user for a migration's shovels begins.

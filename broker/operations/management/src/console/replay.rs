@@ -275,7 +275,7 @@ impl Replay {
                 self.row.reason = "The queue delivered no more messages".to_owned();
                 return Ok(ReplayState::Stopped);
             };
-            if clock::wall_ms() >= self.expires_ms {
+            if clock::now_ms() >= self.expires_ms {
                 self.row.reason = "The token with which the replay began has expired".to_owned();
                 return Ok(ReplayState::Stopped);
             }

@@ -26,7 +26,7 @@ use warren_cluster::admission::source_of;
 use warren_config::auth::console::ConsoleOAuth;
 use warren_config::auth::oauth2::OAuth2;
 use warren_config::{Config, Secret};
-use warren_directory::clock::wall_ms;
+use warren_directory::clock;
 use warren_login::oauth2::{Endpoints, discover, discovery_url};
 use warren_login::web::{Client, with_query};
 use warren_machines::auth::{BackendKind, UserKey};
@@ -240,7 +240,7 @@ pub(crate) async fn start(api: Rc<Api>, call: Call) -> Handled {
         ("code_challenge_method", "S256"),
     ];
     let url = with_query(&endpoint, &provider.parameters(&own, &provider.console.authorization_endpoint_params));
-    let flow = Flow { state, verifier, console_url, ends_ms: wall_ms() + FLOW_MS };
+    let flow = Flow { state, verifier, console_url, ends_ms: clock::now_ms() + FLOW_MS };
     Ok(secret_json(&json!({"url": url, "flow": seal(&api.admin.catalog(), &flow)?})))
 }
 
@@ -253,7 +253,8 @@ pub(crate) fn callback(query: &str) -> Response {
 pub(crate) async fn finish(api: Rc<Api>, call: Call) -> Handled {
     let provider = Provider::of(&api)?;
     let [flow, state, code] = texts(&call, ["flow", "state", "code"])?;
-    let flow = open::<Flow>(&api.admin.catalog(), &flow).filter(|flow| flow.state == state && wall_ms() < flow.ends_ms);
+    let flow =
+        open::<Flow>(&api.admin.catalog(), &flow).filter(|flow| flow.state == state && clock::now_ms() < flow.ends_ms);
     let foreign = || Response::not_authorised("This sign-in did not begin in this tab, or took too long. Try again.");
     let Flow { verifier, console_url, .. } = flow.ok_or_else(foreign)?;
     let form = [
@@ -268,7 +269,7 @@ pub(crate) async fn finish(api: Rc<Api>, call: Call) -> Handled {
 
 pub(crate) async fn renew(api: Rc<Api>, call: Call) -> Handled {
     let (provider, old) = (Provider::of(&api)?, renewal_of(&api, &call).ok_or_else(refused)?);
-    old.sign_in.check(&api.admin.catalog(), wall_ms())?;
+    old.sign_in.check(&api.admin.catalog(), clock::now_ms())?;
     let form = [("grant_type", "refresh_token"), ("refresh_token", old.refresh_token.as_deref().ok_or_else(refused)?)];
     let new =
         provider.exchange(provider.renewals.acquire(old.sign_in.user_key.clone(), 1), &old.console_url, &form).await?;
@@ -291,7 +292,7 @@ fn renewal_of(api: &Api, call: &Call) -> Option<Renewal> {
 async fn accept(api: &Api, peer: IpAddr, grant: Grant, console_url: String, renewed: Option<SignIn>) -> Handled {
     let (Grant { access_token, refresh_token, id_token }, authn) = (grant, BackendKind::OAuth2);
     let user = api.admit(api.try_backend(authn, &credentials(peer, None, "", &access_token)).await?, peer)?;
-    let (catalog, now_ms, principal) = (api.admin.catalog(), wall_ms(), &user.principal);
+    let (catalog, now_ms, principal) = (api.admin.catalog(), clock::now_ms(), &user.principal);
     let sign_in = match renewed {
         Some(sign_in) if sign_in.user_key != principal.user_key() => return Err(refused()),
         Some(sign_in) => sign_in,

@@ -247,7 +247,7 @@ impl Connection {
         let content = Content::read(message.payload(), None).ok()?;
         let key = str::from_utf8(content.routing_key).ok().filter(|key| !key.is_empty())?;
         let topics = self.settings().topics;
-        let outgoing = Outgoing::of(&content, topics, self.session.limits().agreed_ms);
+        let outgoing = Outgoing::of(&content, topics, self.session.limits().age_ms);
         let source = match message {
             Waiting::Queued(it) => {
                 Some(self.subscriptions.sources.iter().find(|source| source.consumer == it.consumer)?)

@@ -7,7 +7,6 @@ use bytes::Bytes;
 use prost::Message as _;
 use warren_cluster::group::{Error, Role};
 use warren_machines::backup::{Position, RENEW_MS, Step, StepResult};
-use warren_machines::base::ClockLag;
 use warren_machines::base::backup::BackupReader;
 use warren_proto::backup::{Part, Record, record::Kind};
 use warren_proto::queue::{ChangeBackup, change_backup::Change};
@@ -35,11 +34,12 @@ pub(super) enum Served {
 }
 
 /// Converts the deadlines of a part's messages, because the queue that they are restored into has another time.
-fn to_agreed_time(part: &mut Part, clock_lag: ClockLag) {
+/// The agreed time is `offset_ms` ahead of this queue's.
+fn to_agreed_time(part: &mut Part, offset_ms: i64) {
     for state in part.messages.iter_mut().filter_map(|message| message.state.as_mut()) {
         for deadline_ms in [&mut state.expires_ms, &mut state.delayed_until_ms] {
             if *deadline_ms > 0 {
-                *deadline_ms = clock_lag.to_agreed_ms(*deadline_ms);
+                *deadline_ms = deadline_ms.saturating_add_signed(offset_ms).max(1);
             }
         }
     }
@@ -74,10 +74,11 @@ impl QueueReplica {
         let Some(backup) = self.backups.get_mut(&id) else { return Ok(Served::Done(answer, Bytes::new())) };
         let Step::Read { from, bytes } = step else { return Ok(Served::Done(answer, Bytes::new())) };
         backup.reader = backup.reader.take().or_else(|| self.shell.core().machine().base().read_backup(id));
-        if let Some(reader) = &mut backup.reader
+        // Until this node has an agreed time, the answer has no part, and the tool asks again.
+        if let Some(offset_ms) = self.shell.core_mut().to_agreed_time_ms(now_ms)
+            && let Some(reader) = &mut backup.reader
             && reader.seek(from)
         {
-            let clock_lag = self.shell.core().machine().base().clock_lag;
             let (mut log, mut last) = (Log::of(&mut self.shell), 0);
             let part = reader.take_part(bytes, &mut |index| {
                 last = index;
@@ -87,7 +88,7 @@ impl QueueReplica {
                 Poll::Pending => return Ok(Served::Awaits(last)),
                 Poll::Ready(None) => backup.reader = None,
                 Poll::Ready(Some((mut part, next))) => {
-                    to_agreed_time(&mut part, clock_lag);
+                    to_agreed_time(&mut part, offset_ms);
                     backup.last_part =
                         Some((from, next, Record { kind: Some(Kind::Part(part)) }.encode_to_vec().into()));
                 }

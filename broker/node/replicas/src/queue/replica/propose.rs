@@ -208,14 +208,19 @@ impl QueueReplica {
         self.shell.core_mut().next_meta(now_ms).time_ms
     }
 
-    /// Whether an idle leader knows the lag of the group's time, and the log does not. Without an entry, the next leader
+    /// Whether an idle leader knows the lag of the group's time, and the log has another. Without an entry, the next leader
     /// could not count the time since the last one.
     fn has_news_of_lag(&mut self, now_ms: u64) -> bool {
-        self.machine().base().clock_lag.lag_ms().is_none()
-            && !self.machine().base().ended
-            && !self.has_unproposed()
-            && self.shell.core().in_flight() == 0
-            && self.shell.core_mut().clock_lag_ms(now_ms).is_some()
+        let is_idle = !self.has_unproposed() && self.shell.core().in_flight() == 0;
+        if !is_idle || self.machine().base().ended || !self.can_record_lag() {
+            return false;
+        }
+        let lag_ms = self.shell.core_mut().clock_lag_ms(now_ms);
+        lag_ms.is_some() && lag_ms != self.machine().base().clock_lag.lag_ms()
+    }
+
+    fn can_record_lag(&self) -> bool {
+        self.io.versions.agreed().max(self.machine().base().stamp().version) >= version::CLOCK_LAG
     }
 
     /// Ends the lag of the group's time if that is harmless. Returns the command with which the next entry has to begin, if
@@ -223,14 +228,17 @@ impl QueueReplica {
     fn update_clock_lag(&mut self, now_ms: u64) -> Option<Bytes> {
         let core = self.shell.core_mut();
         let mut lag_ms = core.clock_lag_ms(now_ms);
-        let base = core.machine().base();
-        let recorded_ms = base.clock_lag.lag_ms();
-        let is_recordable = self.io.versions.agreed().max(base.stamp().version) >= version::CLOCK_LAG;
+        let recorded_ms = core.machine().base().clock_lag.lag_ms();
+        let follows_correction = core.unlogged_correction_ms() > 0;
         if lag_ms > Some(0) && core.in_flight() == 0 && core.machine().may_skip_time() {
             core.end_clock_lag();
             lag_ms = Some(0);
         }
-        (is_recordable && lag_ms != recorded_ms).then(|| system(&Command::ClockLag(ClockLag { lag_ms })))
+        let has_news = lag_ms != recorded_ms || follows_correction;
+        if !has_news || !self.can_record_lag() {
+            return None;
+        }
+        Some(system(&Command::ClockLag(ClockLag { lag_ms, follows_correction })))
     }
 
     fn add_to_entry(&mut self, mut batches: Vec<Bytes>, now_ms: u64) {

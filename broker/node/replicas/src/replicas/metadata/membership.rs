@@ -123,7 +123,7 @@ impl MetadataReplica {
     pub(super) fn publish_clock_voters(&self) {
         let core = self.shell.core();
         if !core.cluster_id().is_empty() && !core.members().is_empty() {
-            self.setup.directory.set_clock_voters(core.members());
+            self.setup.directory.set_clock_voters(core.members(), self.now_ms);
         }
     }
 

@@ -1,24 +1,24 @@
-//! A short-lived session that sends a few commands to a queue on behalf of an operator. Unlike the
-//! [internal client](warren_session::internal), it has no user, counts against no limit, and reaches exclusive and hidden queues.
+//! A short-lived session that sends a few commands to a queue on behalf of an operator or a bridge. Unlike the
+//! session's internal client, it has no user, counts against no limit, and reaches exclusive and hidden queues.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::mpsc;
 use tokio::time::{interval, timeout};
-use warren_admin_api::{Cause, Failure};
-use warren_directory::directory::{Directory, SessionEvent};
 use warren_proto::queue::reply::Kind as Reply;
 use warren_proto::record::{BatchWriter, Command, Delivery, Events, SessionId};
 
-/// The interval at which the operator's command is resent to the queue until a reply arrives.
+use crate::directory::{Directory, SessionEvent};
+
+/// The interval at which the command is resent to the queue until a reply arrives.
 const RESEND_INTERVAL: Duration = Duration::from_millis(500);
-/// How long to wait for the queue's reply to the operator's command.
+/// How long to wait for the queue's reply to the command.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Why a queue has not replied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum NoReply {
+pub enum NoReply {
     Deleted,
     /// Most of its replicas have crashed, and stay down.
     Crashed,
@@ -26,24 +26,14 @@ pub(super) enum NoReply {
     Unavailable,
 }
 
-impl From<NoReply> for Failure {
-    fn from(cause: NoReply) -> Self {
-        match cause {
-            NoReply::Deleted => Self::invalid("the queue was deleted meanwhile"),
-            NoReply::Crashed => Self::new(Cause::Unavailable, "the queue has crashed: resume it, or delete it"),
-            NoReply::Unavailable => Self::unavailable(),
-        }
-    }
-}
-
 /// Sends a command to the queue's leader on any node.
-pub(super) async fn ask_queue(directory: Arc<Directory>, group: u64, command: &Command<'_>) -> Result<Reply, NoReply> {
+pub async fn ask_queue(directory: Arc<Directory>, group: u64, command: &Command<'_>) -> Result<Reply, NoReply> {
     let (reply, _) = ask_for_message(directory, group, command).await?;
     Ok(reply)
 }
 
 /// Like [`ask_queue`], for a command whose reply may come with a message.
-pub(super) async fn ask_for_message(
+pub async fn ask_for_message(
     directory: Arc<Directory>,
     group: u64,
     command: &Command<'_>,
@@ -58,7 +48,7 @@ pub(super) async fn ask_for_message(
 
 /// Sends batches whose commands are numbered from 1, and waits until they are applied. Returns whether the queue has
 /// accepted all.
-pub(super) async fn apply(
+pub async fn apply(
     directory: Arc<Directory>,
     group: u64,
     batches: Vec<BatchWriter>,
@@ -78,7 +68,7 @@ async fn ask(
     within: Duration,
 ) -> Result<Events, NoReply> {
     // The task ends the session even if the caller has stopped waiting.
-    let task = actix_rt::spawn(async move {
+    let task = actix::spawn(async move {
         let (events_tx, mut events_rx) = mpsc::unbounded_channel();
         let session = directory.open_session(events_tx);
         let (mut leader, mut resend) = (directory.watch(group, session), interval(RESEND_INTERVAL));

@@ -1,0 +1,98 @@
+//! Keeps what the node knows about [corrections](Correction) of the cluster's time in the file [`CLOCK`], for its next start.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::Mutex;
+use warren_cluster::group::ClockOffset;
+use warren_directory::clock::{self, Memory};
+use warren_host::data_dir::{self, CLOCK};
+use warren_proto::group::Correction;
+
+/// How often the node looks for news. It also does when it stops in order.
+const INTERVAL: Duration = Duration::from_secs(1);
+
+/// The content of the file. All times are in milliseconds.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+#[serde(default)]
+struct Stored {
+    corrected_at_ms: u64,
+    corrected_by_ms: u64,
+    /// When the wall clock was set forward, by the wall clock, and how far. Both are 0 if it was not.
+    set_at_ms: u64,
+    set_by_ms: u64,
+}
+
+/// The file [`CLOCK`] of a running node.
+#[derive(Clone)]
+pub(super) struct ClockFile {
+    path: PathBuf,
+    /// What the file holds. The lock also keeps two writes apart.
+    stored: Arc<Mutex<Stored>>,
+}
+
+impl ClockFile {
+    /// Reads the file. If that fails, the node starts all the same, because its peers know what it has missed.
+    pub(super) fn open(data_dir: &Path) -> (Self, Memory) {
+        let path = data_dir.join(CLOCK);
+        let stored: Stored = match data_dir::stored_json(&path, "corrections of the time") {
+            Ok(stored) => stored.unwrap_or_default(),
+            Err(error) => {
+                tracing::warn!(error = format!("{error:#}"), "the node has forgotten whether the time was corrected");
+                Stored::default()
+            }
+        };
+
+        let mut memory = Memory {
+            correction: Correction { at_ms: stored.corrected_at_ms, by_ms: stored.corrected_by_ms },
+            wall_clock_set: None,
+        };
+        // A wall clock that was set back again shows an earlier time.
+        if stored.set_by_ms > 0 && clock::own_ms() >= stored.set_at_ms {
+            memory.wall_clock_set = Some(Correction { at_ms: stored.set_at_ms, by_ms: stored.set_by_ms });
+        }
+        (Self { path, stored: Arc::new(Mutex::new(stored)) }, memory)
+    }
+
+    /// Keeps the file up to date. Never returns.
+    pub(super) async fn keep(self) {
+        loop {
+            tokio::time::sleep(INTERVAL).await;
+            self.update().await;
+        }
+    }
+
+    /// Writes the file, if there is news.
+    pub(super) async fn update(&self) {
+        let mut stored = self.stored.lock().await;
+        let Some(news) = news(*stored) else { return };
+        let path = self.path.clone();
+        let written = tokio::task::spawn_blocking(move || data_dir::store_json(&path, &news)).await;
+        match written {
+            Ok(Ok(())) => *stored = news,
+            Ok(Err(error)) => tracing::warn!(error = format!("{error:#}"), "a correction of the time is not stored"),
+            // The process is ending.
+            Err(_) => {}
+        }
+    }
+}
+
+/// What the file should hold, if that is not `stored`.
+fn news(stored: Stored) -> Option<Stored> {
+    // A note that the wall clock was set stays until a majority has this node's time, and the note has had its effect.
+    let ClockOffset::Agreed(offset_ms) = clock::OFFSET.get() else { return None };
+    let correction = clock::OFFSET.correction();
+    let mut wanted = Stored { corrected_at_ms: correction.at_ms, corrected_by_ms: correction.by_ms, ..stored };
+
+    let wall_ms = clock::wall_ms();
+    let ahead_ms = wall_ms.saturating_sub(clock::own_ms());
+    if offset_ms == 0 && ahead_ms < clock::SKEW_MIN_MS {
+        wanted.set_at_ms = 0;
+        wanted.set_by_ms = 0;
+    } else if offset_ms == 0 && ahead_ms.abs_diff(stored.set_by_ms) >= clock::SKEW_MIN_MS {
+        wanted.set_at_ms = wall_ms;
+        wanted.set_by_ms = ahead_ms;
+    }
+    (wanted != stored).then_some(wanted)
+}

@@ -69,13 +69,11 @@ impl Store {
         self.history.lock().expect("one thread").clone().unwrap_or_default()
     }
 
-    /// A store that has all batches of the history but those in `gap`.
-    pub(crate) fn without_writes(&self, gap: Range<usize>) -> Arc<Self> {
-        let new = Self::new(self.mutation);
-        for (number, batch) in self.history().iter().enumerate() {
-            if !gap.contains(&number) {
-                new.memory.write(batch, true).expect("the device works");
-            }
+    /// A store that has synced these batches.
+    pub(crate) fn with_writes(mutation: Option<Mutation>, batches: &[Vec<Write>]) -> Arc<Self> {
+        let new = Self::new(mutation);
+        for batch in batches {
+            new.memory.write(batch, true).expect("the device works");
         }
         new
     }

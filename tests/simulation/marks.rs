@@ -21,7 +21,7 @@ pub(crate) const REGRESSIONS: &[(&str, u64)] = &[
     ("a target has crashed, or marked this node down", 686),
     ("a replica started empty", 457),
     ("the queue's replica on this node has crashed", 291),
-    ("a deletion waits for the last replies", 7_001_003),
+    ("a deletion waits for the last replies", 7_001_035),
     ("a snapshot's receiver asks for shared bodies", 22_000_021),
     ("the messages in a part of this log entry are lost", 24_000_042),
     ("an entry is put together from damaged copies", 22_000_285),

@@ -119,6 +119,8 @@ pub(crate) enum Mutation {
     DiscardsUnmarked,
     /// The copy of a store with a gap in its writes keeps the entries whose terms it cannot know.
     TrustsStoredTerms,
+    /// A replica stores the start of a term only once.
+    NeverRepeatsTerms,
     /// A hole in a log is read as an empty entry.
     FillsHoles,
     /// The entries of messages that are gone stay on the disk.
@@ -255,7 +257,7 @@ pub(crate) enum Mutation {
     SkipsLocally,
 }
 
-pub(crate) const ALL: [Mutation; 113] = [
+pub(crate) const ALL: [Mutation; 114] = [
     Mutation::NeverSyncs,
     Mutation::ForgetsVote,
     Mutation::ForgetsTail,
@@ -302,6 +304,7 @@ pub(crate) const ALL: [Mutation; 113] = [
     Mutation::ConfirmsLostLog,
     Mutation::DiscardsUnmarked,
     Mutation::TrustsStoredTerms,
+    Mutation::NeverRepeatsTerms,
     Mutation::FillsHoles,
     Mutation::KeepsLog,
     Mutation::ClosesEarly,
@@ -418,10 +421,10 @@ impl Mutation {
             Self::ForgetsVote => 46,
             Self::DropsLiveEntry => 199,
             Self::LosesEvents => 273,
-            Self::HidesLoss => 340,
+            Self::HidesLoss => 349,
             Self::FoundsAnew => 294,
             Self::ForgetsCluster => 10,
-            Self::HidesLongerLog => 132,
+            Self::HidesLongerLog => 699,
             Self::KeepsOldHolder => 17,
             Self::SkipsHandover => 6,
             Self::ForgetsCheckpoint => 8,
@@ -431,7 +434,7 @@ impl Mutation {
             Self::NeverRenews => 226,
             Self::HidesResend => 184,
             Self::NeverForwards => 24,
-            Self::IgnoresConditions => 5,
+            Self::IgnoresConditions => 18,
             Self::EndsWithDeadLetters => 38,
             Self::SkipsCorrupt => 1321,
             Self::DeniesCopies => 14,
@@ -467,11 +470,11 @@ impl Mutation {
             | Self::KeepsRetainFlag => crate::devices::FIRST_SEED,
             Self::AnswersCommitAtOnce => crate::client::stomp::FIRST_SEED + 8,
             Self::CommitsAbort => crate::client::stomp::FIRST_SEED,
-            Self::TrustsOwnClock => crate::world::Scenario::FIRST_CLOCKS_SEED + 6,
-            Self::ForgetsLag => crate::world::Scenario::FIRST_CLOCKS_SEED + 8,
-            Self::MissesCorrection => crate::world::Scenario::FIRST_CLOCKS_SEED,
-            Self::TrustsStoredTerms => crate::world::gaps::SEEDS.start,
-            Self::FailsSingleIds => crate::client::stream::FIRST_SEED + 3,
+            Self::TrustsOwnClock | Self::MissesCorrection => crate::world::Scenario::FIRST_CLOCKS_SEED + 18,
+            Self::ForgetsLag => crate::world::Scenario::FIRST_CLOCKS_SEED + 12,
+            Self::TrustsStoredTerms => crate::world::gaps::SEEDS.start + 48,
+            Self::NeverRepeatsTerms => crate::world::gaps::SEEDS.start + 5,
+            Self::FailsSingleIds => crate::client::stream::FIRST_SEED + 22,
             Self::ForgetsProducer | Self::SkipsStepDown | Self::SkipsLocally => crate::client::stream::FIRST_SEED,
             _ => 1,
         }

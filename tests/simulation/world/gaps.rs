@@ -7,11 +7,12 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
 
-use warren_cluster::log::Write;
+use warren_cluster::log::{LogStore as _, ReplicaState, Write};
 use warren_cluster::{GroupId, NodeId};
 
 use super::{Summary, World};
 use crate::checker::Violation;
+use crate::disk::Store;
 use crate::mutation::Mutation;
 use crate::options::{Faults, Options};
 use crate::random::Random;
@@ -61,17 +62,70 @@ impl World {
         }
         self.crash(id, true);
 
-        let store = Arc::clone(&self.nodes[&id].store);
-        let history = store.history();
+        let whole = Arc::clone(&self.nodes[&id].store);
+        let mut history = whole.history();
+        let is_from_first_release = self.faults.below(3) == 0;
+        if is_from_first_release || self.mutation == Some(Mutation::NeverRepeatsTerms) {
+            remove_repeated_terms(&mut history);
+        }
         let gap = draw_gap(&history, &mut self.faults);
         self.say(|| format!("node {id} loses the writes {gap:?} of {}", history.len()));
-        self.nodes.get_mut(&id).expect("a node").store = store.without_writes(gap.clone());
+        history.drain(gap.clone());
+        self.nodes.get_mut(&id).expect("a node").store = Store::with_writes(self.mutation, &history);
         let copied = self.copy_store(id, true, &[]);
-        if copied.has_cut_log && gap.len() as u64 <= PAGE_WRITES {
-            self.checker.fail(format!("one page of node {id} has cost the entries behind it"));
-        }
         self.checker.forget_removals(id);
         self.summary.gaps += 1;
+
+        if copied.has_cut_log && gap.len() as u64 <= PAGE_WRITES && !is_from_first_release {
+            self.checker.fail(format!("one page of node {id} has cost the entries behind it"));
+        }
+        let copy = Arc::clone(&self.nodes[&id].store);
+        for group in copy.groups().expect("a healthy store") {
+            if let Some(index) = first_mismatch(&whole, &copy, group) {
+                self.checker.fail(format!("the copy of group {group} on node {id} has a wrong term at {index}"));
+            }
+        }
+    }
+}
+
+/// Checks Raft's log matching: if the copy ends with an entry of the whole log, both have the same terms up to there.
+fn first_mismatch(whole: &Store, copy: &Store, group: GroupId) -> Option<u64> {
+    let whole_state = whole.state(group).expect("a healthy store")?;
+    let copied_state = copy.state(group).expect("a healthy store")?;
+    let last = copy.intact_entries(group).pop()?;
+    // Nobody compares the terms of a group's only replica.
+    let is_alone = copied_state.voters.len() == 1;
+    if is_alone || term_at(&whole_state, last.index) != last.term {
+        return None;
+    }
+    let first = whole_state.compacted_index.max(copied_state.compacted_index) + 1;
+    (first..=last.index).find(|index| term_at(&whole_state, *index) != term_at(&copied_state, *index))
+}
+
+fn term_at(state: &ReplicaState, index: u64) -> u64 {
+    let start = state.terms.iter().rfind(|start| start.index <= index);
+    start.map_or(0, |start| start.term)
+}
+
+/// Removes the states that only repeat the terms before an append. Release 0.1.0 does not write those.
+fn remove_repeated_terms(history: &mut [Vec<Write>]) {
+    let mut last_states: BTreeMap<GroupId, ReplicaState> = BTreeMap::new();
+    for batch in history {
+        let mut writes = std::mem::take(batch).into_iter().peekable();
+        while let Some(write) = writes.next() {
+            if let Write::State { group, state } = &write {
+                let without_commit = ReplicaState { commit: 0, ..state.clone() };
+                let is_repeat = last_states.insert(*group, without_commit.clone()) == Some(without_commit);
+                let precedes_messages = matches!(
+                    writes.peek(),
+                    Some(Write::Append { entries, .. }) if entries.iter().all(|entry| entry.kind == 0)
+                );
+                if is_repeat && precedes_messages {
+                    continue;
+                }
+            }
+            batch.push(write);
+        }
     }
 }
 

@@ -133,8 +133,9 @@ impl Agreement {
             self.correction = Correction::default();
         }
 
+        // A node that has just started has had no agreement, so it goes by those of its peers.
         let fresh = self.readings.values().filter(|reading| reading.is_fresh(now_ms));
-        let mut former_ms = before_ms.or(fresh.filter_map(|reading| reading.agreed_ms).min());
+        let mut former_ms = before_ms.or_else(|| fresh.filter_map(|reading| reading.agreed_ms).min());
         if elected_ms == 0
             && let Some(set) = self.wall_clock_set.take()
             && self.correction.at_ms < set.at_ms

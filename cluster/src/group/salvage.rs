@@ -25,8 +25,8 @@ const REPEATS: u64 = 64;
 
 /// Whether a replica stores its state, which has the terms, with the append that has this number in its term.
 ///
-/// If a gap takes the start of a term, and at most [`REPEATS`] appends after it, the next append has the terms. After a
-/// longer gap they come within as many appends again.
+/// If a gap takes the start of a term, and fewer than [`REPEATS`] appends after it, the next append has the terms. After
+/// a longer gap they come within as many appends again.
 pub(super) fn repeats_terms(appends_in_term: u64) -> bool {
     appends_in_term <= REPEATS || appends_in_term.is_power_of_two()
 }

@@ -58,6 +58,7 @@ mod repair;
 pub mod salvage;
 pub mod shell;
 mod sickness;
+mod snapshot_retries;
 mod spare;
 pub mod staging;
 mod storage;
@@ -485,7 +486,10 @@ impl<M: Machine> GroupCore<M> {
             Event::SnapshotLacksRoom(shortage) => self.note_shortage(&shortage),
             Event::RemoveSpareEntries => self.spare.ask(),
             Event::SnapshotSent { to, ok } => {
-                if !ok {
+                if ok {
+                    self.raw.mut_store().snapshot_retries.reset(to);
+                } else {
+                    self.raw.mut_store().snapshot_retries.failed(to);
                     self.snapshots_in_flight.remove(&to);
                 }
                 self.raw.report_snapshot(to, if ok { SnapshotStatus::Finish } else { SnapshotStatus::Failure });
@@ -656,6 +660,7 @@ impl<M: Machine> GroupCore<M> {
     /// steps down when answers take longer than the election timeout. On a busy machine with thousands of groups, both
     /// only add useless load.
     fn tick_leader(&mut self) {
+        self.raw.mut_store().snapshot_retries.tick();
         let raft = &mut self.raw.raft;
         raft.election_elapsed += 1;
         if raft.election_elapsed >= ELECTION_TICKS {
@@ -746,6 +751,7 @@ impl<M: Machine> GroupCore<M> {
     /// Called when messages to `peer` may have been lost. A leader probes the peer's log; a candidate resets its
     /// backoff.
     fn probe_peer(&mut self, peer: NodeId) {
+        self.raw.mut_store().snapshot_retries.reset(peer);
         if self.elections_without_result > 0 {
             self.elections_without_result = 0;
             self.expedite_election();

@@ -19,6 +19,7 @@ use warren_proto::transport::LogSummary;
 
 use super::codec::{self, EntryId};
 use super::read_ahead::ReadAhead;
+use super::snapshot_retries::SnapshotRetries;
 use super::terms;
 use super::types::{Cache, Error, Options};
 use crate::GroupId;
@@ -105,6 +106,7 @@ pub(super) struct LogView {
     held_payloads: BTreeMap<EntryId, Bytes>,
     /// A member needs a snapshot, but the stored one was taken before it joined.
     pub(super) snapshot_wanted: Cell<bool>,
+    pub(super) snapshot_retries: SnapshotRetries,
     /// Whether the snapshot is renewed before it is sent, so that few shared bodies follow it in appends.
     pub(super) renewal: Cell<Renewal>,
     /// The error of a read that raft-rs requested. raft-rs would panic on the error and lose the reason, so it was
@@ -162,6 +164,7 @@ impl LogView {
             append_waits: Cell::new(false),
             held_payloads: BTreeMap::new(),
             snapshot_wanted: Cell::new(false),
+            snapshot_retries: SnapshotRetries::default(),
             renewal: Cell::new(Renewal::Unasked),
             failed: Cell::new(None),
         }
@@ -574,6 +577,9 @@ impl Storage for LogView {
 
     /// Returns only the snapshot's metadata, and the entries' terms. The state and the live entries are sent on a separate stream.
     fn snapshot(&self, request_index: u64, to: u64) -> raft::Result<Snapshot> {
+        if !self.snapshot_retries.is_due(to) {
+            return Err(raft::Error::Store(StorageError::SnapshotTemporarilyUnavailable));
+        }
         let state = &self.state;
         if !state.voters.contains(&to) && !state.learners.contains(&to) {
             // Ask for a new snapshot: the receiver would reject one that does not list it as a member.

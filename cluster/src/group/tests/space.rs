@@ -62,6 +62,19 @@ impl World {
         }
     }
 
+    /// Lets the leader tick while node 3 refuses each snapshot. Returns how many it has refused.
+    fn refuse_snapshots_for(&mut self, ticks: usize) -> usize {
+        let mut refused = 0;
+        for _ in 0..ticks {
+            self.event(1, Event::Tick);
+            for _ in self.settle_without_snapshots() {
+                self.event(1, Event::SnapshotSent { to: 3, ok: false });
+                refused += 1;
+            }
+        }
+        refused
+    }
+
     /// Tells node 3 that the snapshot does not fit, and lets its peers answer.
     fn report_shortage(&mut self, snapshot: &Packet) {
         let Packet::Snapshot { message, .. } = snapshot else { panic!("the packet is no snapshot") };
@@ -78,6 +91,21 @@ impl World {
         self.crash(3);
         self.open(3);
     }
+}
+
+#[test]
+fn refused_snapshots_are_offered_less_often_until_the_member_returns() {
+    let (mut world, _) = World::with_held_snapshot();
+    world.event(1, Event::SnapshotSent { to: 3, ok: false });
+    assert_eq!(world.refuse_snapshots_for(5), 5, "the first retries do not wait");
+
+    world.refuse_snapshots_for(2_000);
+    assert_eq!(world.refuse_snapshots_for(1_000), 20, "the longest pause has 50 ticks");
+
+    world.event(1, Event::PeerUp(3));
+    assert_eq!(world.refuse_snapshots_for(5), 5);
+    world.heal();
+    world.check();
 }
 
 #[test]

@@ -254,6 +254,14 @@ fn nothing_expires_early_when_all_clocks_were_behind_and_are_set_right() {
     cluster.await_healthy();
     publish_for(&cluster, 0, queue, HOUR);
     assert_kept(&cluster, 3, "after a stop of all nodes");
+
+    // The queue's time is four hours behind now, and that of the queue which a restore declares is not.
+    let backup = cluster.path(0).join("backup").display().to_string();
+    cluster.ctl(0, &["backup", &backup]).expect("the clocks agree");
+    cluster.ctl(0, &["delete_queue", queue]).expect("a whole cluster serves");
+    cluster.ctl(0, &["restore", &backup]).expect("the clocks agree");
+    publish_for(&cluster, 0, queue, HOUR);
+    assert_kept(&cluster, 4, "after a restore");
     expires(&cluster, 0);
     cluster.finish();
 }

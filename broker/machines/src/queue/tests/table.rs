@@ -396,7 +396,7 @@ fn push(batch: &mut BatchWriter, command: &str) {
             is_undeliverable: flag("undeliverable"),
             annotations: Bytes::new(),
             delivery_time_ms: option(&words, "at").unwrap_or(0),
-            sent_ms: 0,
+            sent_ms: option(&words, "sent").unwrap_or(0),
         })),
         "ack" => settle(batch, Outcome::Ack),
         "discard" => settle(batch, Outcome::Discard),

@@ -19,6 +19,8 @@ pub const REPLAYED_DUPLICATES: u16 = 2;
 pub const EXACT_RESTORES: u16 = 2;
 /// A queue's log says how far its time lags behind the time that the nodes agree on.
 pub const CLOCK_LAG: u16 = 2;
+/// A shovel's checkpoint names two messages by which it recognizes a remote stream.
+pub const STREAM_LANDMARKS: u16 = 2;
 /// The newest version that this build supports. A new cluster begins with it.
 pub const LATEST: u16 = MESSAGE_GROUPS;
 /// For tests of rolling upgrades: a node that supports this version stands in for the next build. It applies such

@@ -172,6 +172,27 @@ def a_shovel_pulls_from_an_exchange(runner, peer):
     shovel_exchange(runner, peer, runner)
 
 
+def a_shovel_tells_a_new_stream_from_the_old_one(runner, peer):
+    """Only Warren's shovel remembers its offset."""
+    keys = {"src-queue": "log", "dest-queue": "copy", "src-consumer-args": {"x-stream-offset": "first"}}
+    stopped = {**keys, "dest-uri": "amqp://127.0.0.1:1", "reconnect-delay": 0}
+    runner.declare("copy")
+    # Each letter is a message. A new stream is longer than the last one, or begins alike, or is shorter.
+    for is_new, letters in ((True, "abc"), (False, "de"), (True, "fghijk"), (True, "flmnopq"), (True, "r"), (False, "s")):
+        if is_new:
+            peer.channel.queue_delete("log")
+            peer.declare("log", {"x-queue-type": "stream"})
+        for letter in letters:
+            peer.channel.basic_publish("", "log", letter)
+        runner.shovel(peer, runner, keys)
+        until("the shovel has moved " + letters, lambda: runner.ready("copy") >= len(letters))
+
+        runner.shovel(peer, runner, stopped)
+        until("the shovel is down", lambda: [row["state"] for row in runner.api("GET", "shovels")] == ["terminated"])
+        bodies = [runner.channel.basic_get("copy", auto_ack=True)[2] for _ in range(runner.ready("copy"))]
+        expect("the copies", b"".join(bodies).decode(), letters)
+
+
 def an_exchange_is_federated(runner, peer):
     runner.channel.exchange_declare("events", "topic", durable=True)
     runner.declare("q", exchange="events", key="early")
@@ -274,6 +295,7 @@ def main():
     )
     cases = [(kind, *brokers) for kind in kinds for brokers in ((warren, rabbitmq), (rabbitmq, warren))]
     cases.append((two_exchanges_federate_each_other_without_a_loop, warren, rabbitmq))
+    cases.append((a_shovel_tells_a_new_stream_from_the_old_one, warren, rabbitmq))
     passed = failed = 0
     for case, runner, peer in cases:
         name = "%s: %s" % (runner.name, case.__name__.replace("_", " "))

@@ -271,6 +271,16 @@ fn random_seeds_with_gaps_in_stores_violate_no_invariant() {
     assert!(done < 20 || sum.gaps > 0, "no store has lost a write");
 }
 
+/// Runs a tenth as many seeds, or for a tenth of the time.
+#[test]
+fn random_seeds_with_stream_shovels_violate_no_invariant() {
+    let (first, count, limit) = wanted_seeds();
+    let (done, violations, sum) = seeds(world::bridges::streams::SEEDS.start + first, count.div_ceil(10), limit / 10);
+    println!("with stream shovels: {done} runs, {} starts", sum.bridge_starts);
+    assert!(violations.is_empty(), "{violations:?}");
+    assert!(sum.bridge_starts > done, "no shovel has started again");
+}
+
 /// Runs a third as many seeds, or for a third of the time.
 #[test]
 fn random_seeds_with_devices_violate_no_invariant() {

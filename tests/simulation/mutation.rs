@@ -87,6 +87,10 @@ pub(crate) enum Mutation {
     SkipsHandover,
     /// A shovel's new holder counts anew.
     ForgetsCheckpoint,
+    /// A shovel's new holder does not know the first message of its stream.
+    ForgetsFirstLandmark,
+    /// A shovel's new holder does not know the message at which it goes on.
+    ForgetsLatestLandmark,
     /// A bridge sends a refused message to all its queues again.
     RetriesAllQueues,
     /// A federated queue asks for twice what its consumers can take.
@@ -257,7 +261,7 @@ pub(crate) enum Mutation {
     SkipsLocally,
 }
 
-pub(crate) const ALL: [Mutation; 114] = [
+pub(crate) const ALL: [Mutation; 116] = [
     Mutation::NeverSyncs,
     Mutation::ForgetsVote,
     Mutation::ForgetsTail,
@@ -288,6 +292,8 @@ pub(crate) const ALL: [Mutation; 114] = [
     Mutation::KeepsOldHolder,
     Mutation::SkipsHandover,
     Mutation::ForgetsCheckpoint,
+    Mutation::ForgetsFirstLandmark,
+    Mutation::ForgetsLatestLandmark,
     Mutation::RetriesAllQueues,
     Mutation::OverstatesDemand,
     Mutation::IgnoresBind,
@@ -428,6 +434,7 @@ impl Mutation {
             Self::KeepsOldHolder => 17,
             Self::SkipsHandover => 6,
             Self::ForgetsCheckpoint => 8,
+            Self::ForgetsFirstLandmark | Self::ForgetsLatestLandmark => crate::world::bridges::streams::SEEDS.start,
             Self::RetriesAllQueues => 18,
             Self::OverstatesDemand => 12,
             Self::FillsHoles => 10,

@@ -31,7 +31,7 @@ use super::summary::Summary;
 use super::wire::PeerLink;
 
 mod backup;
-mod bridges;
+pub(crate) mod bridges;
 mod clocks;
 mod counts;
 mod dormancy;

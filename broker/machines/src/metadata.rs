@@ -27,7 +27,7 @@ use warren_proto::{GroupId, NodeId};
 
 pub use self::apply::IDS_MAX;
 pub use self::arguments::{Arguments, Kind, validate, validate_exchange};
-pub use self::bridge_leases::{BridgeLease, Checkpoint, LeaseStep, StreamStart};
+pub use self::bridge_leases::{BridgeLease, Checkpoint, Landmark, Landmarks, LeaseStep, StreamStart};
 pub use self::change::{
     AddUser, Bind, Bootstrap, Change, DeclareExchange, DeclareQueue, DeleteExchange, DescribeVhost, Parameter, Request,
     SetPermissions, SetTopicPermission, VhostDefaults,

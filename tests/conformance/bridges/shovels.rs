@@ -483,3 +483,30 @@ fn what_is_published_while_a_shovel_is_down_waits_in_each_kind_of_source() {
     await_rows(&format!("/queues/{}", from.name), "its queue is deleted", |rows| (rows.len() == 2).then_some(()));
     api("DELETE", &format!("/users/{}", from.name), &Json::Null);
 }
+
+#[test]
+fn a_remote_stream_that_is_made_anew_while_its_shovel_is_down_is_read_from_its_start() {
+    let mut from = Vhost::new();
+    let mut to = Vhost::new();
+    let stream = with("stream", "stream", Table::default());
+    let keys = json!({
+        "src-uri": from.remote(), "src-queue": "stream", "src-consumer-args": {"x-stream-offset": "first"},
+        "dest-queue": "copy",
+    });
+    // A shovel that failed would try again, and could notice that its stream is missing.
+    let stopped = merged(keys.clone(), json!({"dest-uri": to.remote_as("nobody:wrong@"), "reconnect-delay": 0}));
+
+    let longer = ["d", "e", "f", "g"];
+    let with_the_same_start = ["d", "h", "i", "j", "k"];
+    let shorter = ["l"];
+    for bodies in [&["a", "b", "c"][..], &longer, &with_the_same_start, &shorter] {
+        from.call(&stream);
+        fill(&mut from.client, "stream", bodies);
+        from.shovel("shovel", &to, keys.clone());
+        assert_eq!(texts(&to.take("copy", bodies.len())), bodies);
+
+        from.shovel("shovel", &to, stopped.clone());
+        from.await_shovel("shovel", json!({"state": "terminated"}));
+        api("DELETE", &format!("/queues/{}/stream", from.name), &Json::Null);
+    }
+}

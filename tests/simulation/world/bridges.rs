@@ -24,6 +24,7 @@ use crate::random::Random;
 
 mod end;
 mod host;
+pub(crate) mod streams;
 
 const SOURCE: &str = "source";
 const TARGET: &str = "target";
@@ -48,6 +49,8 @@ enum Kind {
     Overflow,
     Fanout,
     FederatedQueue,
+    /// A shovel from a stream: see [`streams`].
+    Stream,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -115,6 +118,10 @@ impl World {
     /// The nodes must not have started yet.
     pub(super) fn run_bridge(&mut self) -> Result<(), Violation> {
         let setup = Setup::draw(&mut self.work);
+        self.run_setup(setup)
+    }
+
+    fn run_setup(&mut self, setup: Setup) -> Result<(), Violation> {
         self.say(|| format!("{setup:#?}"));
         if setup.life != Life::Faulty {
             self.options.down_after_ticks = 100_000;
@@ -138,18 +145,15 @@ impl Bridging<'_> {
         let kind = self.setup.kind;
         for name in [SOURCE, TARGET, AWAY] {
             let mut arguments = Table::new();
-            let queue_type = *self.world.work.pick(&["classic", "quorum"]);
+            let is_stream = name == SOURCE && kind == Kind::Stream;
+            let queue_type = if is_stream { "stream" } else { *self.world.work.pick(&["classic", "quorum"]) };
             arguments.insert("x-queue-type", queue_type);
             let auto_delete = (name, queue_type) == (SOURCE, "classic") && !self.setup.is_source_remote;
             if name == AWAY || (name, kind) == (TARGET, Kind::Overflow) {
                 arguments.insert("x-max-length", 5_i64);
                 arguments.insert("x-overflow", "reject-publish");
             }
-            let placement = Placement::on(vec![1, 2, 3], self.world.work.from(1, 3));
-            let (vhost, name) = ("/".into(), name.into());
-            let declare =
-                DeclareQueue { vhost, name, durable: true, auto_delete, exclusive_owner: None, arguments, placement };
-            self.world.change(1, Change::DeclareQueue(declare))?;
+            self.declare(name, arguments, auto_delete)?;
         }
         for name in [TARGET, AWAY] {
             let (source, destination) = (EXCHANGE.into(), Destination::Queue(name.into()));
@@ -163,22 +167,15 @@ impl Bridging<'_> {
             };
             self.world.change(1, Change::Bind(bind))?;
         }
-        let mut publisher = End::open(self.world, 1, false, 0);
-        for number in 0..MESSAGES as u8 {
-            let mut message = Message::default();
-            (message.queue, message.properties, message.body) =
-                (Some(SOURCE.into()), Bytes::from_static(&[0, 0]), vec![number].into());
-            publisher.publish(&mut message, Queues::All).expect("it only buffers");
-        }
-        self.shared.orphans.push(publisher.break_after(PHASE_MS));
-        self.until("the source is filled", |run| run.len(SOURCE) == Some(MESSAGES))?;
+        let len = if kind == Kind::Stream { streams::OLD_LEN } else { MESSAGES as u8 };
+        self.fill_source(&Vec::from_iter(0..len))?;
 
         let uri = |is_remote| if is_remote { "amqp://far" } else { "amqp://" };
         let (from, to) = (uri(self.setup.is_source_remote), uri(self.setup.is_destination_remote));
         let (mut component, mut value) =
             (SHOVEL, json!({"src-uri": from, "src-queue": SOURCE, "dest-uri": to, "dest-queue": TARGET}));
         match kind {
-            Kind::Shovel | Kind::Overflow => {}
+            Kind::Shovel | Kind::Overflow | Kind::Stream => {}
             Kind::Count => value["src-delete-after"] = COUNT.into(),
             Kind::QueueLength => value["src-delete-after"] = "queue-length".into(),
             Kind::Fanout => {
@@ -204,6 +201,33 @@ impl Bridging<'_> {
             Parameter { vhost: "/".into(), component, name: "bridge".into(), value, ..Parameter::default() };
         self.world.change(1, Change::SetParameter(parameter))?;
         self.until("a message has moved", |run| run.len(TARGET) > Some(0))
+    }
+
+    fn declare(&mut self, name: &str, arguments: Table, auto_delete: bool) -> Result<(), Violation> {
+        let declare = DeclareQueue {
+            vhost: "/".into(),
+            name: name.into(),
+            durable: true,
+            auto_delete,
+            exclusive_owner: None,
+            arguments,
+            placement: Placement::on(vec![1, 2, 3], self.world.work.from(1, 3)),
+        };
+        self.world.change(1, Change::DeclareQueue(declare))
+    }
+
+    /// Publishes one message for each number to the empty source.
+    fn fill_source(&mut self, numbers: &[u8]) -> Result<(), Violation> {
+        let mut publisher = End::open(self.world, 1, false, 0);
+        for number in numbers {
+            let mut message = Message::default();
+            message.queue = Some(SOURCE.into());
+            message.properties = Bytes::from_static(&[0, 0]);
+            message.body = vec![*number].into();
+            publisher.publish(&mut message, Queues::All).expect("it only buffers");
+        }
+        self.shared.orphans.push(publisher.break_after(PHASE_MS));
+        self.until("the source is filled", |run| run.len(SOURCE) == Some(numbers.len() as u64))
     }
 
     fn disturb(&mut self) -> Result<(), Violation> {
@@ -247,6 +271,9 @@ impl Bridging<'_> {
 
     fn check(&mut self) -> Result<(), Violation> {
         let Setup { kind, life, is_source_remote, is_destination_remote, .. } = self.setup;
+        if kind == Kind::Stream {
+            return self.check_streams();
+        }
         // A reader that has lived through the faults has had redeliveries of its own.
         let is_read_late = self.readers.is_empty();
         if kind == Kind::Fanout {

@@ -42,6 +42,8 @@ pub(crate) enum Scenario {
     MissedBinding,
     /// A shovel or a federation link moves a backlog, while its holder changes.
     Bridge,
+    /// A shovel reads another broker's stream, which is made anew.
+    StreamShovel,
     /// Clients use all features of queues, and each message must be accounted for.
     Features,
     /// One node grows to six in three zones, a zone fails, and a node is replaced. Nobody moves a replica by hand.
@@ -72,6 +74,7 @@ impl Scenario {
             _ if seed >= crate::logins::FIRST_SEED => None,
             _ if super::space::SEEDS.contains(&seed) => Some(Self::Space),
             _ if super::gaps::SEEDS.contains(&seed) => Some(Self::Gaps),
+            _ if super::bridges::streams::SEEDS.contains(&seed) => Some(Self::StreamShovel),
             _ if sickness::SEEDS.contains(&seed) => Some(Self::Sickness),
             (None, _) if crate::number("SIMULATION_FEATURES").is_some() => Some(Self::Features),
             (None, _) if crate::number("SIMULATION_LEASES").is_some() => Some(Self::MissedBinding),
@@ -144,6 +147,10 @@ impl Scenario {
         if matches!(self, Self::Bridge) {
             let mut world = World::with_options(Options { publishers: 0, ..options }, seed, mutation, verbose);
             return world.run_bridge().map(|()| world.summary);
+        }
+        if matches!(self, Self::StreamShovel) {
+            let mut world = World::with_options(Options { publishers: 0, ..options }, seed, mutation, verbose);
+            return world.run_stream_shovel().map(|()| world.summary);
         }
         if matches!(self, Self::MissedBinding) {
             let options = Options { nodes: drawn.nodes, publishers: 0, rebinds: false, ..options };

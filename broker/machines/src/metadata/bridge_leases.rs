@@ -21,6 +21,26 @@ pub struct Checkpoint {
     /// The next offset to read, if the source is a stream.
     pub offset: Option<u64>,
     pub stream: Option<StreamStart>,
+    /// Empty unless the source is another broker's stream.
+    #[serde(default, skip_serializing_if = "Landmarks::is_empty")]
+    pub landmarks: Landmarks,
+}
+
+/// The messages by which a shovel tells its remote stream from a new one with the same name.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Landmarks {
+    /// The oldest message that the stream had when the shovel last connected.
+    pub first: Option<Landmark>,
+    /// The message at [`Checkpoint::offset`], or the one before it.
+    pub latest: Option<Landmark>,
+}
+
+/// A message that a shovel has seen in its stream.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Landmark {
+    pub offset: u64,
+    /// A hash of what the message's publisher has sent.
+    pub fingerprint: u64,
 }
 
 /// Which stream a shovel reads, and since when.
@@ -41,10 +61,21 @@ pub enum LeaseStep {
     /// The bridge is removed, and nothing is left to clean up.
     Forget,
     /// Stores the parameter's checkpoint and its substitute, if it has them, and deletes it if no message remains.
-    Record(Parameter),
+    Record(Box<Parameter>),
+}
+
+impl Landmarks {
+    fn is_empty(&self) -> bool {
+        *self == Self::default()
+    }
 }
 
 impl Parameter {
+    /// Whether this is a shovel whose checkpoint has [`Landmarks`].
+    pub(super) fn has_landmarks(&self) -> bool {
+        self.checkpoint.is_some_and(|checkpoint| !checkpoint.landmarks.is_empty())
+    }
+
     /// The checkpoint with which the shovel goes on when it has this value. After an edit it counts anew.
     pub(super) fn checkpoint_for(&self, value: &str) -> Option<Checkpoint> {
         self.checkpoint.map(|known| Checkpoint { remaining: known.remaining.filter(|_| self.value == value), ..known })

@@ -299,6 +299,10 @@ impl Change {
             }
             Self::DeclareEventExchange { .. } | Self::TrackConnections { .. } => version::EVENTS,
             Self::Advertise { .. } => version::STREAM_PROTOCOL,
+            Self::SetParameter(parameter) if parameter.has_landmarks() => version::STREAM_LANDMARKS,
+            Self::BridgeLease { step: LeaseStep::Record(parameter), .. } if parameter.has_landmarks() => {
+                version::STREAM_LANDMARKS
+            }
             Self::All(changes) => changes.iter().map(Self::since).fold(version::STREAM_PROTOCOL, u16::max),
             // No `_` arm, so that whoever adds a kind of change has to state which log format version introduces it.
             Self::Bootstrap(_)

@@ -48,7 +48,8 @@ impl Run {
         let mut memory = self.memory.subscribe();
         let is_new = |memory: &Memory| memory.checkpoint != *self.recorded.borrow();
         while let Ok(checkpoint) = memory.wait_for(is_new).await.map(|memory| memory.checkpoint) {
-            if let Some(change) = self.assignment.record(checkpoint)
+            let format_version = self.context.catalog().version();
+            if let Some(change) = self.assignment.record(checkpoint, format_version)
                 && self.context.shared.metadata.submit(change).await.is_err()
             {
                 sleep(RETRY_PAUSE).await;

@@ -26,7 +26,7 @@ use warren_model::exchange::{self, HopFilter, RECEIVED_FROM, Work};
 use crate::definition::{DeleteAfter, Link};
 use crate::end::{Dial, End};
 use crate::port::{Consumer, Error, Message, Result, prepend};
-use crate::pump::Plan;
+use crate::pump::{Plan, SourceKind};
 use crate::run::{Connected, Run};
 use crate::status::Report;
 
@@ -373,7 +373,7 @@ fn edit_for_queue(link: &Link, message: &mut Message, uri: &str) -> Result<bool>
 fn plan(link: &Link, queue: &ShortStr, arguments: Table) -> Plan {
     let (tag, prefetch) = (link.upstream.consumer_tag.clone(), link.upstream.flow.prefetch);
     let consumer = Consumer { queue: queue.clone(), tag, arguments, prefetch, holder: None };
-    Plan { consumer, delete_after: DeleteAfter::Never, is_stream: false }
+    Plan { consumer, delete_after: DeleteAfter::Never, source: SourceKind::Queue }
 }
 
 /// The upstream and the downstream.

@@ -12,9 +12,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use sha2::{Digest as _, Sha256};
-use warren_machines::metadata::{BridgeLease, Catalog, Change, Checkpoint, LeaseStep, NodeIncarnation, Parameter};
+use warren_machines::metadata::{
+    BridgeLease, Catalog, Change, Checkpoint, Landmarks, LeaseStep, NodeIncarnation, Parameter,
+};
 use warren_proto::queue::LeaseHolder;
-use warren_proto::{GroupId, NodeId};
+use warren_proto::{GroupId, NodeId, version};
 
 use crate::definition::{self, Address, Bridge, Job, Kind, SHOVEL};
 use crate::pump::STOP_MS;
@@ -73,7 +75,11 @@ impl Assignment {
     }
 
     /// The change that stores a checkpoint, unless this holder is fenced by then. `None` if the bridge keeps none.
-    pub fn record(&self, checkpoint: Checkpoint) -> Option<Change> {
+    /// It leaves out what the cluster's `format_version` cannot store.
+    pub fn record(&self, mut checkpoint: Checkpoint, format_version: u16) -> Option<Change> {
+        if format_version < version::STREAM_LANDMARKS {
+            checkpoint.landmarks = Landmarks::default();
+        }
         self.store(Some(checkpoint), None)
     }
 
@@ -87,7 +93,7 @@ impl Assignment {
         Some(Change::BridgeLease {
             bridge: self.holder.bridge,
             epoch: self.holder.epoch,
-            step: LeaseStep::Record(parameter),
+            step: LeaseStep::Record(Box::new(parameter)),
         })
     }
 }

@@ -1,11 +1,12 @@
 //! What a pump and its two ends say to each other.
 
 use bytes::Bytes;
+use sha2::{Digest as _, Sha256};
 use warren_client::Error as Client;
 use warren_codec::amqp091::{Fault, ReplyCode, ShortStr, Table, Value};
 use warren_machines::metadata::View;
-use warren_model::types::properties::with_replaced;
-use warren_model::types::{peek_properties, with_headers};
+use warren_model::types::properties::{raw_ids, with_replaced};
+use warren_model::types::{Properties, peek_properties, with_headers};
 use warren_proto::queue::{BridgeNote, LeaseHolder};
 use warren_proto::record::Origin;
 use warren_session::internal::Queues;
@@ -195,6 +196,29 @@ impl Message {
         Ok(encoded.as_ref().map(Table::decode).transpose()?.unwrap_or_default())
     }
 
+    /// A hash by which the message is recognized when it is delivered again. It covers the body, the ids, the timestamp,
+    /// the type and the publisher's headers. It leaves out what brokers add or rewrite, such as all headers that begin
+    /// with `x-`. Fingerprints are stored, so this function is a format.
+    ///
+    /// # Errors
+    /// If the properties cannot be decoded.
+    pub(crate) fn fingerprint(&self) -> Result<u64> {
+        let Properties { headers, timestamp, kind, .. } = Properties::decode(&self.properties)?;
+        let mut headers = headers.unwrap_or_default();
+        headers.0.retain(|(name, _)| !name.starts_with("x-"));
+        headers.0.sort();
+        let stable = Properties { headers: Some(headers), timestamp, kind, ..Properties::default() };
+
+        let mut hasher = Sha256::new_with_prefix(stable.to_bytes());
+        for id in raw_ids(&self.properties) {
+            let id = id.unwrap_or_default();
+            hasher.update((id.len() as u64).to_le_bytes());
+            hasher.update(id);
+        }
+        hasher.update(&self.body);
+        Ok(u64::from_le_bytes(*hasher.finalize().first_chunk().expect("a digest has 32 bytes")))
+    }
+
     /// Whether the message may have this header. Decodes nothing.
     pub(crate) fn may_have(&self, header: &str) -> bool {
         self.properties.windows(header.len()).any(|window| window == header.as_bytes())
@@ -237,4 +261,35 @@ impl Message {
 pub(crate) fn prepend(table: &mut Table, name: &'static str, entry: Table) {
     let earlier = table.get(name).and_then(Value::as_array).unwrap_or_default();
     table.insert(name, [&[Value::Table(entry)], earlier].concat());
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn fingerprint(headers: &[(&'static str, i64)], properties: Properties, body: &'static str) -> u64 {
+        let headers = headers.iter().map(|(name, value)| ((*name).into(), Value::I64(*value))).collect();
+        let properties = Properties { headers: Some(headers), ..properties }.to_bytes();
+        Message { properties, body: body.into(), ..Message::default() }.fingerprint().expect("valid properties")
+    }
+
+    #[test]
+    fn a_fingerprint_covers_what_the_publisher_has_sent_and_nothing_that_a_broker_adds() {
+        let headers = [("a", 1), ("b", 2)];
+        let original = fingerprint(&headers, Properties::default(), "job");
+        assert_eq!(original, 0x61b4_d67c_c0b6_8b01, "stored fingerprints must stay valid");
+
+        let redelivered = [("x-delivery-count", 1), ("b", 2), ("a", 1)];
+        assert_eq!(fingerprint(&redelivered, Properties::default(), "job"), original);
+
+        assert_ne!(fingerprint(&headers, Properties::default(), "another job"), original);
+        assert_ne!(fingerprint(&[("a", 1), ("b", 3)], Properties::default(), "job"), original);
+        for properties in [
+            Properties { message_id: Some("1".into()), ..Properties::default() },
+            Properties { correlation_id: Some("1".into()), ..Properties::default() },
+            Properties { timestamp: Some(1), ..Properties::default() },
+        ] {
+            assert_ne!(fingerprint(&headers, properties, "job"), original);
+        }
+    }
 }

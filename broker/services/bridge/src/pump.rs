@@ -16,11 +16,13 @@ use std::collections::BTreeMap;
 use warren_codec::amqp091::{ReplyCode, ShortStr};
 use warren_machines::metadata::Checkpoint;
 
+use self::cursor::{Cursor, Verdict};
 use self::sender::Sender;
 use crate::definition::DeleteAfter;
 use crate::port::{Command, Consumer, Error, Event, Message, Port, Result};
 use crate::status::Status;
 
+mod cursor;
 mod sender;
 
 /// The consumer's argument and the message's header with a position in a stream.
@@ -43,7 +45,16 @@ pub(crate) const STOP_MS: u64 = 1_500;
 pub struct Plan {
     pub consumer: Consumer,
     pub delete_after: DeleteAfter,
-    pub is_stream: bool,
+    pub source: SourceKind,
+}
+
+/// What a pump consumes from.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum SourceKind {
+    /// A classic or quorum queue, in this cluster or in another broker.
+    Queue,
+    LocalStream,
+    RemoteStream,
 }
 
 /// What a pump leaves to the next one.
@@ -91,8 +102,8 @@ pub enum Next {
 pub struct Pump {
     plan: Plan,
     pub memory: Memory,
-    /// Like the checkpoint, with all acknowledgements that were sent.
-    progress: Checkpoint,
+    /// The messages that are still to be moved. The checkpoint follows once the source has the acknowledgements.
+    remaining: Option<u64>,
     sender: Sender,
     consumer: Option<Consuming>,
     /// The command that the source has not answered.
@@ -102,8 +113,8 @@ pub struct Pump {
     last_tag: u64,
     /// Whether another broker has said that it counts the deliveries of the first message.
     is_counted: bool,
-    /// The offset after that of the last delivery from a stream.
-    next_offset: Option<u64>,
+    /// `None` unless the source is a stream.
+    cursor: Option<Cursor>,
     /// The source's ready messages, and when they were counted.
     backlog: Option<(u64, u64)>,
     /// Whether the last count was like the one before, and nothing was delivered since.
@@ -124,12 +135,13 @@ struct Consuming {
     prefetch: u16,
     /// Its deliveries have greater tags than this.
     after: u64,
+    started_ms: u64,
 }
 
 enum Request {
     Consume,
     Cancel,
-    Count { progress: Checkpoint, asked_ms: u64 },
+    Count { remaining: Option<u64>, asked_ms: u64 },
 }
 
 impl Pump {
@@ -137,17 +149,23 @@ impl Pump {
         if let DeleteAfter::Count(count) = plan.delete_after {
             memory.checkpoint.remaining.get_or_insert(count);
         }
+        let cursor = match plan.source {
+            SourceKind::Queue => None,
+            SourceKind::LocalStream | SourceKind::RemoteStream => {
+                Some(Cursor::new(&memory.checkpoint, plan.source == SourceKind::RemoteStream))
+            }
+        };
         Self {
             plan,
             memory,
-            progress: memory.checkpoint,
+            remaining: memory.checkpoint.remaining,
             sender: Sender::default(),
             consumer: None,
             request: None,
             unacked: BTreeMap::new(),
             last_tag: 0,
             is_counted: false,
-            next_offset: memory.checkpoint.offset,
+            cursor,
             backlog: None,
             is_idle: false,
             seems_drained: false,
@@ -176,14 +194,26 @@ impl Pump {
             let Caution { suspects_message: suspected, strikes } = self.memory.caution;
             let strikes = if self.forwarded > 0 { 0 } else { strikes + u8::from(result.is_err() && self.is_counted) };
             self.memory.caution = Caution { suspects_message: suspected || suspects_message, strikes };
-            self.acknowledge(source, 0)?;
+            self.acknowledge(source, 0);
+            if self.cursor.is_some() {
+                self.save_progress();
+            }
         }
         result
     }
 
     /// The source was closed in order, so it has all acknowledgements.
     pub fn on_closed(&mut self) {
-        self.memory.checkpoint = self.progress;
+        self.save_progress();
+    }
+
+    /// Puts all that is done into the checkpoint. A queue must have got the acknowledgements first. A stream need not,
+    /// because the checkpoint's offset says where the next pump goes on.
+    fn save_progress(&mut self) {
+        self.memory.checkpoint.remaining = self.remaining;
+        if let Some(cursor) = &self.cursor {
+            cursor.save(&mut self.memory.checkpoint);
+        }
     }
 
     fn advance(
@@ -197,12 +227,18 @@ impl Pump {
         let done = self.sender.done.len() as u64;
         self.unacked.extend(self.sender.done.drain(..).map(|tag| (tag, now_ms)));
         self.forwarded += done;
-        self.progress.remaining = self.progress.remaining.map(|remaining| remaining - done);
+        self.remaining = self.remaining.map(|remaining| remaining - done);
         self.memory.caution.suspects_message &= done == 0;
+        if let Some(cursor) = &mut self.cursor {
+            cursor.finish_before(self.sender.oldest().map_or(u64::MAX, |(oldest, _)| oldest.tag));
+        }
         destination.check()?;
         let has_more = self.failure.is_none()
             && self.take((source, destination), input, edit).map_err(|error| self.failure = Some(error)) == Ok(true);
         source.check()?;
+        if self.cursor.as_ref().is_some_and(|cursor| cursor.has_news_for(&self.memory.checkpoint)) {
+            self.save_progress();
+        }
 
         // The demand is read after the confirms, so that it is not older than they are.
         let demand = input.demand.map(|read| read());
@@ -210,7 +246,7 @@ impl Pump {
         self.stopping_since_ms = self.stopping_since_ms.or_else(|| input.is_stopping.then_some(now_ms));
         let stop_ms = self.stopping_since_ms.map_or(u64::MAX, |since_ms| since_ms + STOP_MS);
         if now_ms < stop_ms {
-            let limits = (demand.unwrap_or(u64::MAX), self.progress.remaining.unwrap_or(u64::MAX));
+            let limits = (demand.unwrap_or(u64::MAX), self.remaining.unwrap_or(u64::MAX));
             if let Err(error) = self.sender.send(destination, limits, now_ms) {
                 self.failure.get_or_insert(error);
             }
@@ -221,7 +257,7 @@ impl Pump {
         let has_lingered = demand.is_some() && self.linger_end_ms().is_some_and(|end_ms| end_ms <= now_ms);
         self.steer(source, input, demand, has_lingered);
         let prefetch = self.consumer.as_ref().map_or(0, |consumer| u64::from(consumer.prefetch));
-        self.acknowledge(source, demand.map_or(0, |demand| prefetch.saturating_sub(demand)))?;
+        self.acknowledge(source, demand.map_or(0, |demand| prefetch.saturating_sub(demand)));
         let is_quiet = self.consumer.is_none() && !self.sender.has_flights();
         if is_quiet
             && has_lingered
@@ -230,21 +266,22 @@ impl Pump {
             source.send(Command::GiveBack(last));
         }
         if self.request.is_none() && !input.is_stopping && self.count_due_ms() <= now_ms {
-            self.request = Some(Request::Count { progress: self.progress, asked_ms: now_ms });
+            self.request = Some(Request::Count { remaining: self.remaining, asked_ms: now_ms });
             source.send(Command::Count(self.plan.consumer.queue.clone()));
         }
         source.check()?;
 
         let is_flushed = is_quiet && self.request.is_none() && (self.sender.len() == 0 || self.sender.is_refused());
         let close_ms = if self.sender.has_flights() { stop_ms.saturating_add(STOP_MS) } else { stop_ms };
-        if self.progress.remaining == Some(0) || (input.is_stopping && is_flushed) || close_ms <= now_ms {
+        if self.remaining == Some(0) || (input.is_stopping && is_flushed) || close_ms <= now_ms {
             return Ok(Next::Close);
         }
         if has_more && self.sender.has_room() {
             return Ok(Next::Wake(now_ms));
         }
-        // While messages are held, their age in the status has to be renewed.
-        let renewal_ms = now_ms + if self.sender.len() > 0 { LINGER_MS } else { IDLE_BACKLOG_MS };
+        // The status has to be renewed while messages are held, or while the cursor waits for one.
+        let is_waiting = self.sender.len() > 0 || self.cursor.as_ref().and_then(Cursor::awaited_offset).is_some();
+        let renewal_ms = now_ms + if is_waiting { LINGER_MS } else { IDLE_BACKLOG_MS };
         let times = [Some(close_ms), Some(self.count_due_ms()), self.linger_end_ms(), self.sender.next_wake_ms(now_ms)];
         Ok(Next::Wake(times.into_iter().flatten().filter(|at_ms| *at_ms > now_ms).fold(renewal_ms, u64::min)))
     }
@@ -264,9 +301,14 @@ impl Pump {
                 Some(Event::Delivered(mut message)) if message.tag > self.last_tag => {
                     self.is_counted |= self.last_tag == 0 && source.view().is_none() && delivery_count(&message) > 0;
                     (self.last_tag, self.is_idle) = (message.tag, false);
-                    if self.plan.is_stream && source.view().is_none() {
-                        self.check_offset(&message)?;
-                    }
+                    let verdict = match &mut self.cursor {
+                        Some(cursor) => cursor.examine(&message)?,
+                        None => Verdict::Forward(None),
+                    };
+                    let Verdict::Forward(position) = verdict else {
+                        self.unacked.insert(message.tag, input.now_ms);
+                        continue;
+                    };
                     if !edit(&mut message)? {
                         self.unacked.insert(message.tag, input.now_ms);
                         continue;
@@ -274,10 +316,10 @@ impl Pump {
                     if input.demand.is_some() {
                         message.note.get_or_insert_default().needs_consumer = true;
                     }
-                    if self.plan.is_stream {
-                        let offset = offset_of(&message)?;
-                        self.next_offset = offset.map(|offset| offset + 1);
-                        self.memory.checkpoint.offset = self.memory.checkpoint.offset.or(offset);
+                    if let Some(cursor) = &mut self.cursor
+                        && let Some(position) = position
+                    {
+                        cursor.advance(message.tag, position);
                     }
                     self.sender.push(message, destination, input.now_ms);
                 }
@@ -293,37 +335,27 @@ impl Pump {
         Ok(true)
     }
 
-    /// Fails, and forgets the offset, if a remote stream delivers a message from before it. That stream was made anew, and the
-    /// shovel has missed its first messages.
-    fn check_offset(&mut self, message: &Message) -> Result<()> {
-        let Some((offset, expected)) = offset_of(message)?.zip(self.next_offset) else { return Ok(()) };
-        if offset >= expected {
-            return Ok(());
-        }
-        self.next_offset = None;
-        self.progress.offset = None;
-        self.memory.checkpoint.offset = None;
-        self.request = None;
-        Err(Error::new(format!("the source stream is a new one: it has sent offset {offset} in place of {expected}")))
-    }
-
     fn on_answer(&mut self, (ready, consumers): (u64, u64), now_ms: u64) {
-        let Some(Request::Count { progress, asked_ms }) = self.request.take() else { return };
+        let Some(Request::Count { remaining, asked_ms }) = self.request.take() else { return };
         // A queue without a leader answers with zeros in the end.
         if (ready, consumers) == (0, 0) && asked_ms + BACKLOG_MS < now_ms {
             return;
         }
         self.is_idle = self.backlog.replace((ready, now_ms)).is_some_and(|(before, _)| before == ready);
-        self.memory.checkpoint = Checkpoint { offset: progress.offset.or(self.memory.checkpoint.offset), ..progress };
+        if self.cursor.is_some() {
+            self.save_progress();
+        } else {
+            self.memory.checkpoint.remaining = remaining;
+        }
         if self.plan.delete_after != DeleteAfter::QueueLength {
             return;
         }
         // Messages may have expired, or an earlier holder has moved more than it has recorded. Another consumer may be
         // that holder, and still hold some.
         let is_drained = ready == 0 && self.sender.len() == 0 && consumers == u64::from(self.consumer.is_some());
-        if progress.remaining.is_none() || (is_drained && self.seems_drained && self.consumer.is_none()) {
-            self.progress.remaining = Some(ready);
-            self.memory.checkpoint = self.progress;
+        if remaining.is_none() || (is_drained && self.seems_drained && self.consumer.is_none()) {
+            self.remaining = Some(ready);
+            self.save_progress();
         }
         self.seems_drained = is_drained && self.consumer.is_some();
     }
@@ -338,19 +370,21 @@ impl Pump {
         let is_paused = input.is_stopping || is_uncounted || self.seems_drained || has_lingered;
         let limits = [
             Some(u64::from(self.plan.consumer.prefetch)).filter(|prefetch| *prefetch > 0),
-            (self.memory.caution.suspects_message && !self.plan.is_stream).then_some(1),
+            (self.memory.caution.suspects_message && self.cursor.is_none()).then_some(1),
             // What is prefetched and given back counts as redelivered.
-            self.progress.remaining,
+            self.remaining,
             demand,
         ];
         let limit = limits.into_iter().flatten().min();
+        let is_misplaced = self.cursor.as_ref().is_some_and(Cursor::needs_new_consumer);
         let ended = self.consumer.take_if(|consumer| {
             // A consumer's prefetch limit cannot change, but a new consumer has a new one.
             let is_short = limit.is_none_or(|limit| limit.min(u16::MAX.into()) >= 2 * u64::from(consumer.prefetch))
                 || self.sender.is_crowded(consumer.after, usize::from(consumer.prefetch / 2));
-            is_paused || (is_short && consumer.prefetch > 0 && !self.plan.is_stream)
+            is_paused || is_misplaced || (is_short && consumer.prefetch > 0 && self.cursor.is_none())
         });
-        let may_replace = !is_paused && demand.is_none() && self.sender.is_refused() && source.replaces_consumer();
+        let may_replace =
+            !is_paused && !is_misplaced && demand.is_none() && self.sender.is_refused() && source.replaces_consumer();
         if let Some(Consuming { tag, .. }) = ended.filter(|ended| !may_replace || ended.after == self.last_tag) {
             self.request = Some(Request::Cancel);
             source.send(Command::Cancel(tag));
@@ -365,17 +399,22 @@ impl Pump {
                 // RabbitMQ's quorum queues count what an earlier consumer with the same tag holds.
                 consumer.tag = ShortStr::cut(&format!("{}-{}", self.last_tag, consumer.tag));
             }
-            if let Some(offset) = self.next_offset {
-                consumer.arguments.insert(STREAM_OFFSET, offset.cast_signed());
+            if let Some(cursor) = &mut self.cursor {
+                cursor.place(&mut consumer);
             }
-            self.consumer = Some(Consuming { tag: consumer.tag.clone(), prefetch, after: self.last_tag });
+            self.consumer = Some(Consuming {
+                tag: consumer.tag.clone(),
+                prefetch: consumer.prefetch,
+                after: self.last_tag,
+                started_ms: input.now_ms,
+            });
             self.request = Some(Request::Consume);
             source.send(Command::Consume(consumer));
         }
     }
 
     /// Acknowledges the messages that are done, but for the last `kept`.
-    fn acknowledge(&mut self, source: &mut impl Port, kept: u64) -> Result<()> {
+    fn acknowledge(&mut self, source: &mut impl Port, kept: u64) {
         let (oldest, mut through) = (self.sender.oldest().map(|(oldest, _)| oldest), None);
         while self.unacked.len() as u64 > kept
             && let Some((tag, _)) = self.unacked.pop_first()
@@ -387,11 +426,9 @@ impl Pump {
                 false => through = Some(tag),
             }
         }
-        through.into_iter().for_each(|tag| source.send(Command::Ack(tag, true)));
-        if self.plan.is_stream {
-            self.progress.offset = oldest.map_or(Ok(self.next_offset), offset_of)?;
+        if let Some(tag) = through {
+            source.send(Command::Ack(tag, true));
         }
-        Ok(())
     }
 
     fn linger_end_ms(&self) -> Option<u64> {
@@ -402,11 +439,14 @@ impl Pump {
     }
 
     fn count_due_ms(&self) -> u64 {
-        let interval_ms = match self.progress {
-            _ if self.seems_drained => 0,
-            Checkpoint { remaining: Some(_), .. } if self.progress != self.memory.checkpoint => CHECKPOINT_MS,
-            Checkpoint { remaining: None, .. } if self.is_idle && self.sender.len() == 0 => IDLE_BACKLOG_MS,
-            _ => BACKLOG_MS,
+        let interval_ms = if self.seems_drained {
+            0
+        } else if self.remaining != self.memory.checkpoint.remaining {
+            CHECKPOINT_MS
+        } else if self.remaining.is_none() && self.is_idle && self.sender.len() == 0 {
+            IDLE_BACKLOG_MS
+        } else {
+            BACKLOG_MS
         };
         self.backlog.map_or(0, |(_, counted_ms)| counted_ms + interval_ms)
     }
@@ -421,6 +461,15 @@ impl Pump {
         self.backlog.is_some() || self.last_tag > 0
     }
 
+    /// The offset of a message that the source stream once had, and has not delivered again for [`BACKLOG_MS`].
+    pub(crate) fn missing_offset(&self, now_ms: u64) -> Option<u64> {
+        let consumer = self.consumer.as_ref()?;
+        if now_ms < consumer.started_ms + BACKLOG_MS {
+            return None;
+        }
+        self.cursor.as_ref()?.awaited_offset()
+    }
+
     pub fn is_refused(&self) -> bool {
         self.sender.is_refused()
     }
@@ -431,7 +480,7 @@ impl Pump {
         status.unroutable += std::mem::take(&mut self.sender.unroutable);
         status.unconfirmed = self.sender.len() as u64;
         status.oldest_unconfirmed_ms = self.sender.oldest().map_or(0, |(_, taken_ms)| now_ms - taken_ms);
-        (status.backlog, status.remaining) = (self.backlog.map(|(ready, _)| ready), self.progress.remaining);
+        (status.backlog, status.remaining) = (self.backlog.map(|(ready, _)| ready), self.remaining);
     }
 }
 

@@ -149,6 +149,13 @@ impl Run {
             None if pump.is_refused() => {
                 self.report.enter(State::Blocked, "the destination refuses messages: a queue may be full or missing")
             }
+            None if let Some(offset) = pump.missing_offset(now_ms) => {
+                let reason = format!(
+                    "the source stream does not deliver offset {offset}, which the shovel has read before: if the stream \
+                     is a new one, delete the shovel, and set it again with x-stream-offset 'first'"
+                );
+                self.report.enter(State::Blocked, &reason)
+            }
             None => pump.has_started() && self.report.enter(State::Running, ""),
         };
     }

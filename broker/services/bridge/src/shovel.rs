@@ -9,7 +9,7 @@ use warren_codec::amqp091::{Method, ReplyCode, ShortStr, Table, Value};
 use warren_directory::clock;
 use warren_directory::one_shot::ask_queue;
 use warren_machines::metadata::arguments::age_ms;
-use warren_machines::metadata::{Checkpoint, Destination, Kind, StreamStart};
+use warren_machines::metadata::{Checkpoint, Destination, Kind, Landmarks, StreamStart};
 use warren_proto::queue::{StreamAnswer, StreamFrom, StreamRequest, reply, stream_request};
 use warren_proto::record::Command;
 use warren_proto::version;
@@ -18,7 +18,7 @@ use crate::definition::{Address, Bridge, Job, Shovel};
 use crate::end::{Dial, End};
 use crate::leases::number_of;
 use crate::port::{Consumer, Error, Message, Port as _, Result, prepend};
-use crate::pump::{Plan, STREAM_OFFSET};
+use crate::pump::{Plan, STREAM_OFFSET, SourceKind};
 use crate::run::{Connected, Run};
 
 /// A shovel's own queue goes by itself after a day without use, in case its source is down when the shovel is removed.
@@ -149,7 +149,7 @@ async fn connect(run: &Run, dial: Dial<'_>, shovel: &Shovel) -> Result<Connected
         }
         run.memory.send_modify(|memory| memory.checkpoint = checkpoint);
     } else {
-        run.memory.send_modify(|memory| (memory.checkpoint.stream, memory.checkpoint.offset) = (None, None));
+        run.memory.send_modify(|memory| forget_stream(&mut memory.checkpoint));
     }
     let default_tag = || ShortStr::cut(&format!("shovel-{}", run.assignment.bridge.name));
     let consumer = Consumer {
@@ -159,7 +159,14 @@ async fn connect(run: &Run, dial: Dial<'_>, shovel: &Shovel) -> Result<Connected
         prefetch: shovel.flow.prefetch,
         holder: None,
     };
-    let plan = Plan { consumer, delete_after: shovel.delete_after, is_stream };
+    let source_kind = if !is_stream {
+        SourceKind::Queue
+    } else if source.is_local() {
+        SourceKind::LocalStream
+    } else {
+        SourceKind::RemoteStream
+    };
+    let plan = Plan { consumer, delete_after: shovel.delete_after, source: source_kind };
     Ok(Connected { source, destination, plan, demand: None })
 }
 
@@ -207,6 +214,11 @@ fn source_number(shovel: &Shovel) -> u64 {
     number_of(&serde_json::json!([places, stream, *shovel.consumer_arguments.to_bytes()]).to_string())
 }
 
+/// Removes all that a checkpoint says about a former source stream.
+fn forget_stream(checkpoint: &mut Checkpoint) {
+    *checkpoint = Checkpoint { remaining: checkpoint.remaining, ..Checkpoint::default() };
+}
+
 /// Forgets the offset in a remote stream that was deleted, because a new one of that name counts from 0 again.
 fn rewind_if_gone(run: &Run, error: &Error) {
     let is_remote = run.memory.borrow().checkpoint.stream.is_some_and(|start| start.group.is_none());
@@ -236,13 +248,14 @@ async fn next_offset(dial: Dial<'_>, group: u64) -> Result<Option<u64>> {
 fn resume(shovel: &Shovel, group: Option<u64>, checkpoint: &mut Checkpoint, arguments: &mut Table) {
     let source = source_number(shovel);
     let Some(start) = checkpoint.stream.as_mut().filter(|start| start.source == source) else {
-        (checkpoint.stream, checkpoint.offset) =
-            (Some(StreamStart { source, group, time_s: clock::now_ms() / 1_000 }), None);
+        forget_stream(checkpoint);
+        checkpoint.stream = Some(StreamStart { source, group, time_s: clock::now_ms() / 1_000 });
         return;
     };
     // The stream was deleted and declared again, so all its messages are new.
     if std::mem::replace(&mut start.group, group) != group {
         checkpoint.offset = Some(0);
+        checkpoint.landmarks = Landmarks::default();
     }
     let back_ms = match arguments.get(STREAM_OFFSET).map_or(Some("next"), Value::as_str) {
         // Without an offset, the first consumer has found no last message.

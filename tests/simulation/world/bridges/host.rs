@@ -4,7 +4,7 @@ use tokio::sync::{oneshot, watch};
 use warren_bridge::definition::{DeleteAfter, Job};
 use warren_bridge::leases::{Assignment, Effect, Facts, Leases, Stop};
 use warren_bridge::port::{Consumer, Message};
-use warren_bridge::pump::{Input, Memory, Next, Plan, Pump};
+use warren_bridge::pump::{Input, Memory, Next, Plan, Pump, SourceKind};
 use warren_cluster::NodeId;
 use warren_directory::directory::Inbound;
 use warren_machines::metadata::{Checkpoint, NodeIncarnation, Outcome};
@@ -98,8 +98,13 @@ impl Host {
                 Effect::Submit(change) => process.ask(*change),
                 Effect::Start(assignment) => {
                     assert_eq!(assignment.bridge.halt, None);
-                    let forgets = world.mutation == Some(Mutation::ForgetsCheckpoint);
-                    let recorded = if forgets { Checkpoint::default() } else { assignment.checkpoint() };
+                    let mut recorded = assignment.checkpoint();
+                    match world.mutation {
+                        Some(Mutation::ForgetsCheckpoint) => recorded = Checkpoint::default(),
+                        Some(Mutation::ForgetsFirstLandmark) => recorded.landmarks.first = None,
+                        Some(Mutation::ForgetsLatestLandmark) => recorded.landmarks.latest = None,
+                        _ => {}
+                    }
                     let (assignment, memory) = (*assignment, Memory { checkpoint: recorded, ..Memory::default() });
                     self.run = Some(Run {
                         assignment,
@@ -183,7 +188,9 @@ impl Run {
             }
         }
         if self.recording.is_none() && self.memory.checkpoint != self.recorded {
-            let change = self.assignment.record(self.memory.checkpoint).expect("only shovels have checkpoints");
+            let version = world.catalog_of(node).version();
+            let change =
+                self.assignment.record(self.memory.checkpoint, version).expect("only shovels have checkpoints");
             self.recording = Some((self.memory.checkpoint, process(world, node).client.ask(change)));
             world.after_step(node, Ok(()));
         }
@@ -203,9 +210,14 @@ impl Run {
             End::open(world, if is_remote { STEADY_NODE } else { node }, is_remote, delay_ms).with_bug(world.mutation)
         };
         let holder = Some(self.assignment.holder);
-        let consumer = Consumer { queue: SOURCE.into(), prefetch: setup.prefetch, holder, ..Consumer::default() };
+        let mut consumer = Consumer { queue: SOURCE.into(), prefetch: setup.prefetch, holder, ..Consumer::default() };
+        let mut source_kind = SourceKind::Queue;
+        if setup.kind == Kind::Stream {
+            source_kind = SourceKind::RemoteStream;
+            consumer.arguments.insert("x-stream-offset", "first");
+        }
         Attempt {
-            pump: Pump::new(Plan { consumer, delete_after, is_stream: false }, self.memory),
+            pump: Pump::new(Plan { consumer, delete_after, source: source_kind }, self.memory),
             // A local source is delayed too, so that the faults come while messages move.
             source: open(setup.is_source_remote, setup.delay_ms),
             destination: open(

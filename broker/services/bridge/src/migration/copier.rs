@@ -11,7 +11,6 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use sha2::{Digest as _, Sha256};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until, timeout};
 use warren_client::{self as client, CHANNEL, Connection, methods};
@@ -347,7 +346,7 @@ impl Task {
         } else {
             // An original that was copied before comes again as redelivered. No other may pass for it.
             let is_other = self.destination.is_none() && !message.is_repeat;
-            let hash = u64::from_le_bytes(*Sha256::digest(&message.body).first_chunk().expect("it has 32 bytes"));
+            let hash = message.fingerprint()?;
             queue.held.push((message.tag, before.wrapping_add(hash).wrapping_add(is_other.into())));
             if queue.take.delivery_limit.is_some_and(|limit| delivery_count(&message) >= limit) {
                 queue.spared.push(queue.held.len() as u64 - 1);

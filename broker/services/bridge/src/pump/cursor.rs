@@ -1,0 +1,197 @@
+//! A pump's position in its source stream.
+//!
+//! A stream that is deleted and declared again counts its offsets from 0. A local stream then has another group id, but
+//! AMQP does not tell one remote stream from another of the same name. So the cursor remembers two messages of a remote
+//! stream as [`Landmarks`], and reads them again before it trusts an offset:
+//!
+//! 1. A short-lived consumer reads the stream's first message. That reveals a new stream which is still shorter than the
+//!    old one. RabbitMQ would deliver nothing at the old offset until the new stream has grown that far.
+//! 2. The next consumer starts at the message where the shovel has stopped. That reveals a new stream which begins like
+//!    the old one. This consumer stays, so the source cancels it if the stream is deleted later.
+//!
+//! If either message differs, the cursor goes back to offset 0. It never moves past a message that the pump has not taken.
+
+use std::collections::VecDeque;
+
+use warren_machines::metadata::{Checkpoint, Landmark, Landmarks};
+
+use super::{STREAM_OFFSET, offset_of};
+use crate::port::{Consumer, Message, Result};
+
+/// Decides where each consumer of a stream starts, and which of its deliveries are forwarded.
+pub(super) struct Cursor {
+    is_remote: bool,
+    phase: Phase,
+    /// The stream's first message, when a pump last looked.
+    first: Option<Landmark>,
+    /// Whether this pump has looked at the first message.
+    has_checked_first: bool,
+    /// The position of each delivery from the oldest one that is not done, with its delivery tag.
+    unfinished: VecDeque<(u64, Position)>,
+    /// The position behind the last delivery. `None` while the shovel's arguments say where to start.
+    next: Option<Position>,
+}
+
+/// A place from which a stream can be read on.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Position {
+    offset: u64,
+    /// In a remote stream: the message at `offset` or the one before it, if either is known.
+    landmark: Option<Landmark>,
+}
+
+/// What the pump does with a delivery.
+pub(super) enum Verdict {
+    /// Acknowledge it without forwarding it. An acknowledgement removes nothing from a stream.
+    Skip,
+    /// Forward it, and pass its position to [`Cursor::advance`], if it has one.
+    Forward(Option<Position>),
+}
+
+/// What the present consumer is for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Phase {
+    AwaitsFirst,
+    AwaitsLandmark(Landmark),
+    Reading,
+    /// The consumer reads at the wrong place, and has to be replaced.
+    Misplaced,
+}
+
+impl Cursor {
+    pub(super) fn new(checkpoint: &Checkpoint, is_remote: bool) -> Self {
+        let Landmarks { first, latest } = checkpoint.landmarks;
+        Self {
+            is_remote,
+            phase: Phase::Reading,
+            first,
+            has_checked_first: false,
+            unfinished: VecDeque::new(),
+            next: checkpoint.offset.map(|offset| Position { offset, landmark: latest }),
+        }
+    }
+
+    /// Sets where a new consumer starts. The source must have confirmed the end of the previous one.
+    pub(super) fn place(&mut self, consumer: &mut Consumer) {
+        if self.must_check_first() {
+            self.phase = Phase::AwaitsFirst;
+            consumer.arguments.insert(STREAM_OFFSET, "first");
+            consumer.prefetch = 1;
+            return;
+        }
+
+        self.phase = Phase::Reading;
+        let Some(next) = self.next else { return };
+        let mut start = next.offset;
+        if let Some(landmark) = next.landmark {
+            self.phase = Phase::AwaitsLandmark(landmark);
+            start = landmark.offset;
+        }
+        consumer.arguments.insert(STREAM_OFFSET, start.cast_signed());
+    }
+
+    /// Whether the pump must cancel its consumer and start another one.
+    pub(super) fn needs_new_consumer(&self) -> bool {
+        match self.phase {
+            Phase::Misplaced => true,
+            Phase::Reading => self.must_check_first(),
+            Phase::AwaitsFirst | Phase::AwaitsLandmark(_) => false,
+        }
+    }
+
+    /// A new shovel first waits for a delivery. Otherwise the end of the stream, where it may have to start, would move on
+    /// during the check.
+    fn must_check_first(&self) -> bool {
+        let has_read_before = self.next.is_some() || self.first.is_some();
+        self.is_remote && has_read_before && !self.has_checked_first
+    }
+
+    /// The offset of the landmark that the source has been asked for, and has not delivered yet.
+    pub(super) fn awaited_offset(&self) -> Option<u64> {
+        match self.phase {
+            Phase::AwaitsLandmark(landmark) => Some(landmark.offset),
+            Phase::AwaitsFirst | Phase::Reading | Phase::Misplaced => None,
+        }
+    }
+
+    /// Judges a delivery before the bridge edits it.
+    ///
+    /// # Errors
+    /// If the message's properties cannot be decoded.
+    pub(super) fn examine(&mut self, message: &Message) -> Result<Verdict> {
+        let Some(offset) = offset_of(message)? else {
+            // The source is no stream after all, so a skipped message would be lost.
+            return Ok(Verdict::Forward(None));
+        };
+        if !self.is_remote {
+            return Ok(Verdict::Forward(Some(Position { offset, landmark: None })));
+        }
+
+        let found = Landmark { offset, fingerprint: message.fingerprint()? };
+        let was_taken = self.next.is_some_and(|next| offset < next.offset);
+        match self.phase {
+            Phase::AwaitsFirst => self.check_first(found),
+            Phase::AwaitsLandmark(expected) if found == expected => self.phase = Phase::Reading,
+            // If only the retention has removed the landmark, offset 0 now stands for the first unread message.
+            Phase::AwaitsLandmark(_) => self.rewind(),
+            // Without a landmark, an offset that goes back is the only sign of a new stream.
+            Phase::Reading if was_taken => self.rewind(),
+            Phase::Reading | Phase::Misplaced => {}
+        }
+
+        if self.phase != Phase::Reading || was_taken {
+            return Ok(Verdict::Skip);
+        }
+        Ok(Verdict::Forward(Some(Position { offset, landmark: Some(found) })))
+    }
+
+    fn check_first(&mut self, found: Landmark) {
+        // Other offsets prove nothing: the retention moves the first one, and each of RabbitMQ's replicas has its own.
+        let is_new_stream = self.first.is_some_and(|known| {
+            let is_comparable = found.offset == known.offset || found.offset == 0;
+            is_comparable && found != known
+        });
+        if is_new_stream {
+            self.rewind();
+        }
+
+        self.first = Some(found);
+        self.has_checked_first = true;
+        self.phase = Phase::Misplaced;
+    }
+
+    fn rewind(&mut self) {
+        self.unfinished.clear();
+        self.next = Some(Position { offset: 0, landmark: None });
+        self.phase = Phase::Misplaced;
+    }
+
+    /// Moves past the delivery with this tag, which the pump has taken.
+    pub(super) fn advance(&mut self, tag: u64, position: Position) {
+        self.unfinished.push_back((tag, position));
+        self.next = Some(Position { offset: position.offset + 1, ..position });
+    }
+
+    /// Records that the destination has all deliveries with a lower tag.
+    pub(super) fn finish_before(&mut self, tag: u64) {
+        let finished = self.unfinished.partition_point(|(unfinished_tag, _)| *unfinished_tag < tag);
+        self.unfinished.drain(..finished);
+    }
+
+    /// Whether the checkpoint lacks more than recent progress: where the shovel has started, or which stream it reads.
+    pub(super) fn has_news_for(&self, checkpoint: &Checkpoint) -> bool {
+        let lacks_start = checkpoint.offset.is_none() && self.next.is_some();
+        lacks_start || checkpoint.landmarks.first != self.first
+    }
+
+    /// Writes where the next pump has to go on.
+    pub(super) fn save(&self, checkpoint: &mut Checkpoint) {
+        let oldest_unfinished = self.unfinished.front().map(|(_, position)| *position);
+        let position = oldest_unfinished.or(self.next);
+        checkpoint.offset = position.map(|position| position.offset);
+        checkpoint.landmarks = Landmarks { first: self.first, latest: position.and_then(|position| position.landmark) };
+    }
+}
+
+#[cfg(test)]
+mod tests;

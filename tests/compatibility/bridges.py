@@ -181,6 +181,9 @@ def a_shovel_tells_a_new_stream_from_the_old_one(runner, peer):
     for is_new, letters in ((True, "abc"), (False, "de"), (True, "fghijk"), (True, "flmnopq"), (True, "r"), (False, "s")):
         if is_new:
             peer.channel.queue_delete("log")
+            # RabbitMQ 4.3 sometimes drops the next message of a channel that has published to the deleted stream.
+            peer.channel.connection.close()
+            peer.channel = peer.connect()
             peer.declare("log", {"x-queue-type": "stream"})
         for letter in letters:
             peer.channel.basic_publish("", "log", letter)

@@ -447,3 +447,34 @@ fn a_shovel_over_tls_checks_its_peer_and_logs_in_with_a_certificate() {
     to.finish();
     from.finish();
 }
+
+#[test]
+fn a_shovel_starts_behind_a_message_that_it_cannot_read_and_reads_a_new_stream_from_its_start() {
+    let mut cluster = Cluster::prepare(&[]);
+    let mut far = cluster.prepare_another(&[]);
+    far.start_single();
+    cluster.prepare_single();
+    cluster.spawn_with(0, &[("WARREN_AMQP_MESSAGE_SIZE_MAX", "1024")]);
+    cluster.await_ready(0);
+
+    let (mut client, channel) = connect(&cluster, 0);
+    let (mut publisher, far_channel) = connect(&far, 0);
+    let stream = with("stream", "stream", Table::default());
+    client.call(channel, &durable("copy"));
+    publisher.call(far_channel, &stream);
+    fill(&mut publisher, "stream", &[&"too large".repeat(1_000), "a", "b", "c", "d"]);
+    let shovel = json!({
+        "src-uri": uris(&far), "src-queue": "stream", "src-consumer-args": {"x-stream-offset": 1},
+        "src-prefetch-count": 1, "dest-uri": "amqp://", "dest-queue": "copy", "reconnect-delay": 1,
+    });
+    set(&cluster, "shovel", "shovel", &shovel);
+    until_ready(&mut client, channel, "copy", 4);
+
+    ctl(&far, 0, &["delete_queue", "stream"]);
+    publisher.call(far_channel, &stream);
+    fill(&mut publisher, "stream", &["e", "f"]);
+    until_ready(&mut client, channel, "copy", 6);
+    assert_eq!(drain(&mut client, channel, "copy"), ["a", "b", "c", "d", "e", "f"]);
+    cluster.finish();
+    far.finish();
+}

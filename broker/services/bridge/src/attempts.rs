@@ -66,6 +66,7 @@ impl Run {
         let mut lease = Lease::of(&self.context.shared, bridge);
         loop {
             let began = Instant::now();
+            let has_skipped_first = self.memory.borrow().skips_first_landmark;
             let attempt = async {
                 match &bridge.job {
                     Job::Shovel(shovel) => shovel::attempt(self, dial, shovel).await,
@@ -85,6 +86,10 @@ impl Run {
             let result = contain_future(Box::pin(leased)).await;
             let result = result.unwrap_or_else(|panic| Err(Error::new(format!("it has crashed: {panic}"))));
             let Some(error) = result.err().filter(|_| self.stop.borrow().is_none()) else { return };
+            if self.memory.borrow().skips_first_landmark && !has_skipped_first {
+                // The attempt has failed on a message that the shovel does not have to forward.
+                continue;
+            }
             if self.memory.borrow().caution.gives_up() || (error.is_of_message() && bridge.has_remote_source()) {
                 let restart = match bridge.job {
                     Job::Shovel(_) => format!("restart_shovel -p '{}' '{}'", bridge.vhost, bridge.name),

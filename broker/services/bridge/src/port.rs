@@ -109,6 +109,11 @@ impl Error {
         Self { code: 0, text }
     }
 
+    /// Marks the error as that of a delivery which cannot be decoded.
+    pub(crate) fn of_delivery(self) -> Self {
+        Self { code: UNREADABLE, ..self }
+    }
+
     pub(crate) fn of_peer(code: u16, text: &str) -> Self {
         let text = format!("{code} {text}");
         Self { code, text }

@@ -63,6 +63,8 @@ pub struct Memory {
     /// Never ahead of what the source knows to be acknowledged.
     pub checkpoint: Checkpoint,
     pub caution: Caution,
+    /// The first message of the source stream is too large or cannot be decoded, so it cannot serve as a landmark.
+    pub skips_first_landmark: bool,
 }
 
 /// Lowers the prefetch limit after failures: some brokers count a delivery that is given back against the delivery limit.
@@ -152,7 +154,7 @@ impl Pump {
         let cursor = match plan.source {
             SourceKind::Queue => None,
             SourceKind::LocalStream | SourceKind::RemoteStream => {
-                Some(Cursor::new(&memory.checkpoint, plan.source == SourceKind::RemoteStream))
+                Some(Cursor::new(&memory, plan.source == SourceKind::RemoteStream))
             }
         };
         Self {
@@ -195,7 +197,10 @@ impl Pump {
             let strikes = if self.forwarded > 0 { 0 } else { strikes + u8::from(result.is_err() && self.is_counted) };
             self.memory.caution = Caution { suspects_message: suspected || suspects_message, strikes };
             self.acknowledge(source, 0);
-            if self.cursor.is_some() {
+            if let Some(cursor) = &self.cursor {
+                if cursor.skips_deliveries() && result.as_ref().is_err_and(Error::is_of_message) {
+                    self.memory.skips_first_landmark = true;
+                }
                 self.save_progress();
             }
         }
@@ -302,7 +307,7 @@ impl Pump {
                     self.is_counted |= self.last_tag == 0 && source.view().is_none() && delivery_count(&message) > 0;
                     (self.last_tag, self.is_idle) = (message.tag, false);
                     let verdict = match &mut self.cursor {
-                        Some(cursor) => cursor.examine(&message)?,
+                        Some(cursor) => cursor.examine(&message).map_err(Error::of_delivery)?,
                         None => Verdict::Forward(None),
                     };
                     let Verdict::Forward(position) = verdict else {
@@ -454,6 +459,11 @@ impl Pump {
     /// Whether the destination queue has to be declared again.
     pub(crate) fn take_missing_queue(&mut self) -> bool {
         std::mem::take(&mut self.sender.is_queue_missing)
+    }
+
+    /// Whether the pump has gone back to the start of its source stream since the last call.
+    pub(crate) fn take_rewind(&mut self) -> bool {
+        self.cursor.as_mut().is_some_and(|cursor| std::mem::take(&mut cursor.has_rewound))
     }
 
     /// Whether the source has accepted the consumer, or none is wanted.

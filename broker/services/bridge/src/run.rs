@@ -16,7 +16,7 @@ use crate::definition::Job;
 use crate::end::End;
 use crate::leases::{Assignment, Stop};
 use crate::port::{Error, Message, Result};
-use crate::pump::{Caution, Input, Memory, Next, Plan, Pump, STOP_MS};
+use crate::pump::{Input, Memory, Next, Plan, Pump, STOP_MS};
 use crate::status::{Report, State};
 
 /// How long a bridge that ends waits for its source, and then for its checkpoint.
@@ -48,8 +48,8 @@ impl Run {
         let (checkpoint, report) = (assignment.checkpoint(), Report::default());
         report.status().key.clone_from(&assignment.bridge.key);
         report.status().remaining = checkpoint.remaining;
-        let caution = Caution::default();
-        let (memory, recorded) = (watch::Sender::new(Memory { checkpoint, caution }), watch::Sender::new(checkpoint));
+        let memory = watch::Sender::new(Memory { checkpoint, ..Memory::default() });
+        let recorded = watch::Sender::new(checkpoint);
         Self { context, assignment, report, stop, memory, recorded, missing_queue: Notify::new() }
     }
 
@@ -142,6 +142,13 @@ impl Run {
             .send_if_modified(|known| std::mem::replace(known, pump.memory).checkpoint != pump.memory.checkpoint);
         if pump.take_missing_queue() {
             self.missing_queue.notify_one();
+        }
+        if pump.take_rewind() {
+            tracing::info!(
+                vhost = %self.assignment.bridge.vhost,
+                bridge = self.assignment.bridge.connection_name(),
+                "a shovel reads its stream from the start: the stream is a new one, or no longer has the last message read"
+            );
         }
         pump.report(&mut self.report.status(), now_ms);
         match destination.blocked() {

@@ -62,7 +62,7 @@ pub(crate) async fn attempt(run: &Run, dial: Dial<'_>, shovel: &Shovel) -> Resul
         }
     };
     let edit = |message: &mut Message| edit(shovel, &trace, message);
-    run.pump(connected, edit, Box::pin(beside)).await.inspect_err(|error| rewind_if_gone(run, error))
+    run.pump(connected, edit, Box::pin(beside)).await.inspect_err(|error| rewind_if_gone(run, shovel, error))
 }
 
 /// Deletes a former definition's queue, or only its binding if the `successor` goes on with the queue.
@@ -100,7 +100,7 @@ async fn connect(run: &Run, dial: Dial<'_>, shovel: &Shovel) -> Result<Connected
             if run.memory.borrow().checkpoint.stream.is_some_and(|start| start.source == source_number(shovel))
                 && let Err(error) = source.call(declaration(queue, None)).await
             {
-                rewind_if_gone(run, &error);
+                rewind_if_gone(run, shovel, &error);
                 // A queue of another type would keep the stream from being declared again or restored.
                 if Kind::of(&shovel.source.queue_arguments) != Kind::Stream {
                     return Err(error);
@@ -219,12 +219,21 @@ fn forget_stream(checkpoint: &mut Checkpoint) {
     *checkpoint = Checkpoint { remaining: checkpoint.remaining, ..Checkpoint::default() };
 }
 
-/// Forgets the offset in a remote stream that was deleted, because a new one of that name counts from 0 again.
-fn rewind_if_gone(run: &Run, error: &Error) {
+/// Gives up the position in a remote stream that seems deleted, because a new one of that name counts from 0 again.
+fn rewind_if_gone(run: &Run, shovel: &Shovel, error: &Error) {
     let is_remote = run.memory.borrow().checkpoint.stream.is_some_and(|start| start.group.is_none());
-    if is_remote && error.is_queue_gone() && error.text.starts_with(SOURCE) {
-        run.memory.send_modify(|memory| memory.checkpoint.offset = None);
+    if !is_remote || !error.is_queue_gone() || !error.text.starts_with(SOURCE) {
+        return;
     }
+
+    // A consumer can be cancelled for other reasons. The shovel then goes back to the time of its start, which covers a
+    // new stream and leaves out the history of the old one. An offset at which it has started would not cover a new one.
+    let is_certain = error.is(ReplyCode::NotFound);
+    let starts_at_offset = shovel.consumer_arguments.get(STREAM_OFFSET).and_then(Value::as_i64).is_some();
+    run.memory.send_modify(|memory| {
+        memory.checkpoint.offset = (is_certain || starts_at_offset).then_some(0);
+        memory.checkpoint.landmarks.latest = None;
+    });
 }
 
 /// The offset that the next message of a local stream will have. Unlike the time of the shovel's start, it marks the same place

@@ -15,7 +15,7 @@ use std::collections::VecDeque;
 
 use warren_machines::metadata::{Checkpoint, Landmark, Landmarks};
 
-use super::{STREAM_OFFSET, offset_of};
+use super::{Memory, STREAM_OFFSET, offset_of};
 use crate::port::{Consumer, Message, Result};
 
 /// Decides where each consumer of a stream starts, and which of its deliveries are forwarded.
@@ -24,12 +24,14 @@ pub(super) struct Cursor {
     phase: Phase,
     /// The stream's first message, when a pump last looked.
     first: Option<Landmark>,
-    /// Whether this pump has looked at the first message.
-    has_checked_first: bool,
+    /// Whether this pump still has to look at the first message.
+    is_first_unchecked: bool,
     /// The position of each delivery from the oldest one that is not done, with its delivery tag.
     unfinished: VecDeque<(u64, Position)>,
     /// The position behind the last delivery. `None` while the shovel's arguments say where to start.
     next: Option<Position>,
+    /// Set when the cursor goes back to offset 0. The pump clears it.
+    pub(super) has_rewound: bool,
 }
 
 /// A place from which a stream can be read on.
@@ -59,15 +61,17 @@ enum Phase {
 }
 
 impl Cursor {
-    pub(super) fn new(checkpoint: &Checkpoint, is_remote: bool) -> Self {
-        let Landmarks { first, latest } = checkpoint.landmarks;
+    pub(super) fn new(memory: &Memory, is_remote: bool) -> Self {
+        let Landmarks { first, latest } = memory.checkpoint.landmarks;
+        let uses_first = is_remote && !memory.skips_first_landmark;
         Self {
             is_remote,
             phase: Phase::Reading,
-            first,
-            has_checked_first: false,
+            first: if uses_first { first } else { None },
+            is_first_unchecked: uses_first,
             unfinished: VecDeque::new(),
-            next: checkpoint.offset.map(|offset| Position { offset, landmark: latest }),
+            next: memory.checkpoint.offset.map(|offset| Position { offset, landmark: latest }),
+            has_rewound: false,
         }
     }
 
@@ -103,7 +107,12 @@ impl Cursor {
     /// during the check.
     fn must_check_first(&self) -> bool {
         let has_read_before = self.next.is_some() || self.first.is_some();
-        self.is_remote && has_read_before && !self.has_checked_first
+        self.is_first_unchecked && has_read_before
+    }
+
+    /// Whether nothing that the present consumer gets is forwarded.
+    pub(super) fn skips_deliveries(&self) -> bool {
+        matches!(self.phase, Phase::AwaitsFirst | Phase::Misplaced)
     }
 
     /// The offset of the landmark that the source has been asked for, and has not delivered yet.
@@ -156,11 +165,12 @@ impl Cursor {
         }
 
         self.first = Some(found);
-        self.has_checked_first = true;
+        self.is_first_unchecked = false;
         self.phase = Phase::Misplaced;
     }
 
     fn rewind(&mut self) {
+        self.has_rewound = true;
         self.unfinished.clear();
         self.next = Some(Position { offset: 0, landmark: None });
         self.phase = Phase::Misplaced;

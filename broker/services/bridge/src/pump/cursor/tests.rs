@@ -31,12 +31,12 @@ fn read(cursor: &mut Cursor, stream: &str) -> String {
 
 /// The cursor of a pump whose predecessor has read `stream`, and has got confirms for `confirmed` messages.
 fn successor(stream: &str, confirmed: u64) -> Cursor {
-    let mut checkpoint = Checkpoint::default();
-    let mut cursor = Cursor::new(&checkpoint, true);
+    let mut memory = Memory::default();
+    let mut cursor = Cursor::new(&memory, true);
     assert_eq!(read(&mut cursor, stream), stream.trim_start_matches('.'));
     cursor.finish_before(confirmed);
-    cursor.save(&mut checkpoint);
-    Cursor::new(&checkpoint, true)
+    cursor.save(&mut memory.checkpoint);
+    Cursor::new(&memory, true)
 }
 
 #[test]
@@ -70,6 +70,7 @@ fn a_shorter_stream_that_begins_alike_is_read_once_it_reaches_the_landmark() {
 
 #[test]
 fn a_checkpoint_of_the_first_release_has_no_landmarks_and_is_trusted() {
-    let checkpoint = Checkpoint { offset: Some(2), ..Checkpoint::default() };
-    assert_eq!(read(&mut Cursor::new(&checkpoint, true), "abcd"), "cd");
+    let mut memory = Memory::default();
+    memory.checkpoint.offset = Some(2);
+    assert_eq!(read(&mut Cursor::new(&memory, true), "abcd"), "cd");
 }

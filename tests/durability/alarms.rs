@@ -37,6 +37,7 @@ fn check(limits: (&str, &str), reason: &str) {
     // The last publish is held back.
     cluster.kill(2);
     cluster.start_node(2);
+    cluster.ctl(0, &["check_alarms"]).expect("an alarm does not outlive its process");
     assert_eq!(next(&mut connection), Event::Unblocked);
     assert_eq!(next(&mut connection), confirmed(connection.published()));
     connection.close(PATIENCE).expect("a whole cluster serves");

@@ -2,7 +2,7 @@
 //! blocked.
 //!
 //! Each node measures its memory and free disk space once a second, and more often as it nears a limit. It reports to
-//! the other nodes as long as it has an alarm. An alarm ends when its node says so or sends no more reports.
+//! the other nodes as long as it has an alarm. An alarm ends when its node says so, ends, or sends no more reports.
 //!
 //! Messages that were accepted before an alarm still have to be written. So the faster a node writes, the earlier it
 //! raises its disk alarm: see [`WriteRate`]. A node whose disk fills up anyway restarts once space is free: see
@@ -268,6 +268,11 @@ impl Alarms {
         let node::Alarms { memory, disk } = alarms;
         let now_ms = self.now_ms();
         self.state().by_node.report(from, ActiveAlarms { memory, disk }, now_ms);
+    }
+
+    /// Ends the alarms of a node whose process has ended. If it still runs, its next report raises them again.
+    pub fn forget(&self, node: NodeId) {
+        self.state().by_node.nodes.remove(&node);
     }
 
     /// Measures this node's resources and returns its alarms.

@@ -209,6 +209,9 @@ impl Inbox for NodeInbox {
     fn peer_changed(&self, node: NodeId, state: PeerState) {
         let up = matches!(state, PeerState::Up { .. });
         let replaced = self.directory.peer_is(node, state);
+        if replaced.is_some() || matches!(state, PeerState::Dead { .. }) {
+            self.alarms.forget(node);
+        }
         let (running, event) = (self.directory.running(), if up { Event::PeerUp } else { Event::PeerDown });
         running.tell_change(Some(node), || Inbound::Group(event(node)));
         if let Some(incarnation) = replaced {

@@ -21,6 +21,8 @@ pub const EXACT_RESTORES: u16 = 2;
 pub const CLOCK_LAG: u16 = 2;
 /// A shovel's checkpoint names two messages by which it recognizes a remote stream.
 pub const STREAM_LANDMARKS: u16 = 2;
+/// An operator can declare a queue for stored replicas whose declaration was lost.
+pub const ADOPTION: u16 = 2;
 /// The newest version that this build supports. A new cluster begins with it.
 pub const LATEST: u16 = MESSAGE_GROUPS;
 /// For tests of rolling upgrades: a node that supports this version stands in for the next build. It applies such

@@ -195,3 +195,44 @@ fn an_entry_that_breaks_the_metadata_can_be_skipped() {
     assert_eq!(cluster.queue(2, "healthy").expect("it is listed")["messages"], 1);
     cluster.finish();
 }
+
+#[test]
+fn a_queue_whose_declaration_is_skipped_keeps_its_messages_and_can_be_adopted() {
+    const MESSAGES: usize = 100;
+    let mut cluster = Cluster::start_with(&[]);
+    let last_index = |cluster: &Cluster| {
+        let rows = cluster.rows(0, &["metadata_store_status"]).expect("a whole cluster answers");
+        rows.iter().filter_map(|row| row["Last Log Index"].as_u64()).max().expect("the metadata have a log")
+    };
+    let mut connection = publisher(&cluster, 0);
+    connection.declare("healthy", "quorum", PATIENCE).expect("it serves");
+    let before = last_index(&cluster);
+    connection.declare("lost", "quorum", PATIENCE).expect("it serves");
+    let skipped = Vec::from_iter(before + 1..=last_index(&cluster));
+    // The queue takes a snapshot on the way.
+    for _ in 0..MESSAGES {
+        publish(&mut connection, "lost", [vec![7; 100_000]]);
+    }
+
+    cluster.kill_all(&[0, 1, 2]);
+    for node in 0..NODES {
+        cluster.configure(node, "cluster", &format!("skip_metadata_entries = {skipped:?}"));
+    }
+    cluster.start_all();
+    let id = crate::damage::undeclared_id(&cluster);
+
+    let stream = r#"--arguments={"x-queue-type": "stream"}"#;
+    let quorum = r#"--arguments={"x-queue-type": "quorum"}"#;
+    refused(&cluster, 0, &["adopt_queue", "found", "4711", quorum], "stores no queue 4711");
+    refused(&cluster, 0, &["adopt_queue", "healthy", &id, quorum], "another queue has that name");
+    refused(&cluster, 0, &["adopt_queue", "found", &id, stream], "cannot be read as a stream queue");
+    ctl(&cluster, 0, &["adopt_queue", "found", &id, quorum]);
+    refused(&cluster, 0, &["adopt_queue", "twice", &id, quorum], "not that of a queue without a declaration");
+    publish(&mut publisher(&cluster, 1), "found", [b"later".to_vec()]);
+
+    cluster.kill_all(&[0, 1, 2]);
+    cluster.start_all();
+    let counted = publisher(&cluster, 2).declare("found", "quorum", PATIENCE).expect("it serves");
+    assert_eq!(counted.messages as usize, MESSAGES + 1);
+    cluster.finish();
+}

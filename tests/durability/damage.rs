@@ -157,6 +157,80 @@ fn a_cluster_keeps_every_message_when_each_node_has_lost_another_page_of_its_log
     cluster.finish();
 }
 
+/// Waits until the first node logs that it keeps a queue without a declaration, and returns that queue's id.
+pub(crate) fn undeclared_id(cluster: &Cluster) -> String {
+    await_some("the log names the queue", PATIENCE, || {
+        let log = cluster.log(0);
+        let line = log.lines().find(|line| line.contains("whose declaration is lost")).ok_or("no such line")?;
+        Ok(line.rsplit_once("id=").expect("the line ends with the id").1.to_owned())
+    })
+}
+
+/// All nodes lose the last entries of the metadata, with the queue's declaration, but none of the queue's messages.
+fn adopt_after_lost_end(mut cluster: Cluster) {
+    const USERS: usize = 12;
+    let members = cluster.members().to_vec();
+    let log_of = |cluster: &Cluster, node| newest(cluster, node, "log").expect("a store has a log");
+    let ends = |cluster: &Cluster| -> Vec<usize> {
+        let len = |node: &usize| fs::metadata(log_of(cluster, *node)).expect("it exists").len() as usize;
+        members.iter().map(len).collect()
+    };
+
+    // The lost entries outnumber those that a start adds, so the later declarations would reach the queue's id.
+    let gap_starts = ends(&cluster);
+    for user in 0..USERS {
+        cluster.ctl(0, &["add_user", &user.to_string(), "secret"]).expect("a whole cluster serves");
+    }
+    publish(&cluster, 0, 0..0);
+    cluster.await_healthy();
+    let gap_ends = ends(&cluster);
+    publish(&cluster, 0, 0..COUNT);
+    cluster.kill_all(&members);
+
+    for &node in &members {
+        lose_journal(&cluster, node);
+        let log = log_of(&cluster, node);
+        let mut bytes = fs::read(&log).expect("the store can be read");
+        bytes[gap_starts[node]..gap_ends[node]].fill(0);
+        fs::write(&log, bytes).expect("the store can be written");
+        fs::write(cluster.data(node).join("rebuild"), "").expect("the directory can be written");
+    }
+    cluster.start_all();
+    let id = undeclared_id(&cluster);
+
+    let mut connection = Connection::open(&cluster.address(0), PATIENCE).expect("a whole cluster serves");
+    for number in 0..USERS {
+        let counted = connection.declare(&format!("new.{number}"), "quorum", PATIENCE).expect("a whole cluster serves");
+        assert_eq!(counted.messages, 0, "a new queue has got the stored messages");
+    }
+    connection.close(PATIENCE).expect("a whole cluster serves");
+
+    cluster.stop_all();
+    cluster.start_all();
+    let adopted = cluster.ctl(0, &["adopt_queue", QUEUE, &id, r#"--arguments={"x-queue-type": "quorum"}"#]);
+    adopted.expect("the replicas have outlasted the restart");
+    // The queue has lost its own first entry too, so it closes the connections that use it before it has dealt with that.
+    await_some("the queue has its messages", PATIENCE, || {
+        let row = cluster.queue(0, QUEUE)?;
+        if row["state"] == "running" && row["messages"] == COUNT { Ok(()) } else { Err(row.to_string()) }
+    });
+    cluster.await_healthy();
+    all_there("an adopted queue", &cluster, 0, COUNT);
+    cluster.finish();
+}
+
+#[test]
+fn a_queue_whose_declaration_all_nodes_have_lost_can_be_adopted() {
+    adopt_after_lost_end(Cluster::start_with(&[]));
+}
+
+#[test]
+fn a_queue_whose_declaration_the_only_node_has_lost_can_be_adopted() {
+    let mut cluster = Cluster::prepare(&[]);
+    cluster.start_single();
+    adopt_after_lost_end(cluster);
+}
+
 #[test]
 fn a_node_recovers_from_a_truncated_or_missing_log() {
     let log = |cluster: &Cluster| newest(cluster, 2, "log").expect("a store has a log");

@@ -359,7 +359,7 @@ impl NodeProcess {
             metadata,
             sweep: Sweep::new(environment.clone(), options.sweep_pace),
             sweep_us: None,
-            owner: Owner::new(environment, Arc::new(slot)),
+            owner: Owner::new(environment, Arc::new(slot), &node.skipped_entries),
             dormant: BTreeMap::new(),
             queues: BTreeMap::new(),
             transients: BTreeMap::new(),

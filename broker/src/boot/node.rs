@@ -195,21 +195,22 @@ impl Node {
         let (cut_off_tx, cut_off) = watch::channel(None);
         let (ready_tx, ready) = watch::channel(false);
         let (drains_tx, drains) = watch::channel(false);
+        let io = Io {
+            node,
+            incarnation: data.incarnation,
+            data_dir_id: data.data_dir_id,
+            versions,
+            clock_offset: clock::OFFSET.clone(),
+            store: data.store.clone(),
+            reader,
+            writer: writer.clone(),
+            transport: transport.clone(),
+            events,
+        };
         let (replicas, metadata, sweep) = ReplicasActor::start_here(Environment {
             view: view.clone(),
             directory: directory.clone(),
-            io: Io {
-                node,
-                incarnation: data.incarnation,
-                data_dir_id: data.data_dir_id,
-                versions,
-                clock_offset: clock::OFFSET.clone(),
-                store: data.store.clone(),
-                reader,
-                writer: writer.clone(),
-                transport: transport.clone(),
-                events,
-            },
+            io: io.clone(),
             members: others.founders.clone(),
             peers: others.peers,
             seeds: config.cluster.seeds.iter().map(|seed| node_id(&seed.name)).collect(),
@@ -259,6 +260,7 @@ impl Node {
             certificates: certificates.all(),
             logins: Arc::clone(&certificates.logins),
             actions_tx,
+            io,
         };
         let admin = Admin::new(config, parts);
         let keeper = Keeper {

@@ -113,7 +113,7 @@ impl<M: Machine> GroupCore<M> {
                 changes_members |= i32::from(entry.kind) != EntryType::EntryNormal as i32;
             }
             self.appends_in_term = if begins_term { 0 } else { self.appends_in_term + 1 };
-            let repeats_terms = self.members != [self.node] && salvage::repeats_terms(self.appends_in_term);
+            let repeats_terms = salvage::repeats_terms(self.appends_in_term);
             // A membership change is stored with the commit index: see `members.rs`.
             if begins_term || repeats_terms || changes_members {
                 writes.push(Write::State { group: self.group, state: view.state.clone() });

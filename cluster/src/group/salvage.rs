@@ -26,7 +26,8 @@ const REPEATS: u64 = 64;
 /// Whether a replica stores its state, which has the terms, with the append that has this number in its term.
 ///
 /// If a gap takes the start of a term, and fewer than [`REPEATS`] appends after it, the next append has the terms. After
-/// a longer gap they come within as many appends again.
+/// a longer gap they come within as many appends again. A group's only replica needs this too: a copy finds a replica by
+/// its state, and the gap may have taken the first one.
 pub(super) fn repeats_terms(appends_in_term: u64) -> bool {
     appends_in_term <= REPEATS || appends_in_term.is_power_of_two()
 }
@@ -36,12 +37,17 @@ pub fn is_sole_voter(store: &dyn LogStore, group: GroupId, node: NodeId) -> Resu
     let Some(state) = store.state(group)?.filter(|state| !state.removed) else {
         return Ok(None);
     };
-    let mut voters = state.voters;
+    Ok(Some(stored_voters(store, group, &state)? == [node]))
+}
+
+/// The group's voters after the last stored entry of the replica with this state.
+pub(super) fn stored_voters(store: &dyn LogStore, group: GroupId, state: &ReplicaState) -> Result<Vec<NodeId>, Error> {
+    let mut voters = state.voters.clone();
     let mut next = state.snapshot_index + 1;
     loop {
         let entries = store.entries(group, state.generation, next..u64::MAX, PART_BYTES)?;
         let Some(last) = entries.last() else {
-            return Ok(Some(voters == [node]));
+            return Ok(voters);
         };
         next = last.index + 1;
         let changed = entries.iter().filter_map(|entry| members::voters_after(entry, state.recovery_epoch));

@@ -4,9 +4,10 @@
 use std::sync::Arc;
 
 use super::shell::Io;
-use crate::GroupId;
 use crate::log::writer::{Done, Persisted, Request};
 use crate::log::{Error, ReplicaState, Write};
+use crate::machine::Machine;
+use crate::{GroupId, NodeId};
 
 impl Io {
     /// All groups of which the store holds anything, ascending.
@@ -22,6 +23,19 @@ impl Io {
     /// The stored state of the group's replica. `None` if the store has no replica of the group, or only a tombstone.
     pub fn stored(&self, group: GroupId) -> Result<Option<ReplicaState>, Error> {
         Ok(self.store.state(group)?.filter(|state| !state.removed))
+    }
+
+    /// The group's voters, according to the log of the stored replica with this state. Reads the entries after its snapshot.
+    pub fn stored_voters(&self, group: GroupId, state: &ReplicaState) -> Result<Vec<NodeId>, Error> {
+        super::salvage::stored_voters(&*self.store, group, state)
+    }
+
+    /// Fails if the group has a stored snapshot from which `machine` cannot be restored. Changes nothing in the store.
+    pub fn check_snapshot(&self, group: GroupId, mut machine: impl Machine) -> Result<(), super::Error> {
+        if let Some(state) = self.stored(group)? {
+            super::compaction::restore(&*self.store, group, &state, &mut machine, &self.versions)?;
+        }
+        Ok(())
     }
 
     /// Deletes everything that the store holds of the group. Its replica must not run.

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use warren_model::exchange;
-use warren_proto::NodeId;
 use warren_proto::machine::Meta;
+use warren_proto::{GroupId, NodeId};
 
 use super::change::{AddUser, Bootstrap, Change, DeclareExchange, DeclareQueue, DescribeVhost, SetPermissions};
 use super::edit::{Edit, VHOST_IDS};
@@ -60,7 +60,8 @@ impl Catalog {
         let mut catalog = self.clone();
         let mut told = Vec::new();
         // Objects that the dry run creates can have any unused ids, because its catalog is never published.
-        let first = catalog.routing_version.max(catalog.last_group()) + 1;
+        // They lie above all real ones, including those of stored queues that the catalog does not know.
+        let first = catalog.routing_version.max(catalog.last_group()).max(u64::MAX / 4) + 1;
         for (at, change) in changes.enumerate() {
             change.check_version(self.version()).map_err(|refusal| Box::new((at, refusal)))?;
             let edit = Edit { catalog: &mut catalog, out: &mut told, id: first + at as u64 * VHOST_IDS };
@@ -211,6 +212,7 @@ fn make(mut edit: Edit<'_>, change: Change) -> Result<Outcome, Refusal> {
             }
         }
         Change::DeclareQueue(declare) => return declare_queue(edit, declare),
+        Change::AdoptQueue { group, declare } => adopt_queue(edit, group, declare)?,
         Change::DeclareStore { vhost, name, placement } => {
             if !matches!(&placement, Placement::Replicated { replicas, .. } if !replicas.is_empty()) {
                 return Err(Refusal::Malformed("a store without replicas"));
@@ -432,6 +434,31 @@ fn declare_queue(mut edit: Edit<'_>, declare: DeclareQueue) -> Result<Outcome, R
         return Err(Refusal::QueueLimit { queue: declare.name, vhost: declare.vhost, max });
     }
     edit.add_queue(declare, None).map(Outcome::Queue).ok_or(Refusal::Malformed("queue without vhost"))
+}
+
+fn adopt_queue(edit: Edit<'_>, group: GroupId, mut declare: DeclareQueue) -> Result<(), Refusal> {
+    let was_given_out = (IDS_MAX..edit.id).contains(&group);
+    if !was_given_out || edit.catalog.queue_by_group(group).is_some() {
+        return Err(Refusal::NotAdopted("the id is not that of a queue without a declaration"));
+    }
+    if edit.catalog.queue(&declare.vhost, &declare.name).is_some() {
+        return Err(Refusal::NotAdopted("another queue has that name"));
+    }
+    edit.catalog.space(&declare.vhost)?;
+
+    // The replicas may know placements and settings from lost entries. These have to count as later ones.
+    let adoption = edit.id;
+    match &mut declare.placement {
+        Placement::Replicated { replicas, placement_epoch, .. } if !replicas.is_empty() => *placement_epoch = adoption,
+        Placement::Replicated { .. } | Placement::Transient { .. } => {
+            return Err(Refusal::Malformed("placement does not suit the queue"));
+        }
+    }
+    let mut edit = Edit { id: group, ..edit };
+    edit.add_queue(declare, Some(adoption));
+    // The routing version must not fall back to the group's id.
+    edit.catalog.routing_version = adoption;
+    Ok(())
 }
 
 /// Refuses a queue declaration that is tied to a node incarnation that has already ended: nothing would ever delete the

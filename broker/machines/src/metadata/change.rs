@@ -99,6 +99,11 @@ pub enum Change {
         group: GroupId,
         placement_epoch: u64,
     },
+    /// Declares a queue for the stored replicas of `group`, whose own declaration was in a lost entry.
+    AdoptQueue {
+        group: GroupId,
+        declare: DeclareQueue,
+    },
     /// The queue's replicas must not apply this entry of their log, because they crash on it.
     SkipEntry {
         group: GroupId,
@@ -298,6 +303,7 @@ impl Change {
                 set.definition.keys().map(|key| policy_key_since(key)).fold(version::FIRST, u16::max)
             }
             Self::DeclareEventExchange { .. } | Self::TrackConnections { .. } => version::EVENTS,
+            Self::AdoptQueue { .. } => version::ADOPTION,
             Self::Advertise { .. } => version::STREAM_PROTOCOL,
             Self::SetParameter(parameter) if parameter.has_landmarks() => version::STREAM_LANDMARKS,
             Self::BridgeLease { step: LeaseStep::Record(parameter), .. } if parameter.has_landmarks() => {

@@ -242,7 +242,7 @@ impl Catalog {
         let vhost = match change {
             Change::DeclareExchange(declare) => &declare.vhost,
             Change::DeleteExchange(delete) => &delete.vhost,
-            Change::DeclareQueue(declare) => &declare.vhost,
+            Change::DeclareQueue(declare) | Change::AdoptQueue { declare, .. } => &declare.vhost,
             Change::Bind(bind) | Change::Unbind(bind) => &bind.vhost,
             Change::SetPolicy(set) => &set.vhost,
             Change::SetParameter(parameter) => &parameter.vhost,

@@ -120,6 +120,10 @@ pub(super) fn omit_forgotten(catalog: &Catalog, change: &mut Change) {
             delays: Some(Placement::Replicated { replicas, leader, .. }),
             ..
         })
+        | Change::AdoptQueue {
+            declare: DeclareQueue { placement: Placement::Replicated { replicas, leader, .. }, .. },
+            ..
+        }
         | Change::DeclareStore { placement: Placement::Replicated { replicas, leader, .. }, .. }
         | Change::PlaceQueue { replicas, leader, expected: None, .. } => (replicas, leader),
         _ => return,

@@ -146,6 +146,8 @@ pub enum Refusal {
     /// The reply to a retry of a refused request: the reason and the text of the first reply.
     #[error("{text}")]
     Repeated { reason: Reason, text: String },
+    #[error("the queue cannot be adopted: {0}")]
+    NotAdopted(&'static str),
     /// The command does not decode or has invalid contents, as when something other than this broker wrote it.
     #[error("malformed metadata command: {0}")]
     Malformed(&'static str),
@@ -192,6 +194,7 @@ impl Refusal {
             | Self::NodeInUse { .. } => Reason::InternalError,
             Self::VhostExists(_)
             | Self::VhostProtected
+            | Self::NotAdopted(_)
             | Self::Migrating(_)
             | Self::MigrationChanged(_)
             | Self::UserExists(_)

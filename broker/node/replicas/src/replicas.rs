@@ -32,7 +32,7 @@
 //! This file is the pure part: events in, effects out, no actor, no clock, no disk. `replicas/owner.rs` performs the
 //! effects, `replicas/actor.rs` is the actor around it all.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use warren_cluster::GroupId;
@@ -68,7 +68,7 @@ pub enum State {
         /// What to do once the data is deleted.
         next: Next,
     },
-    /// The queue was deleted, and its actor deletes the data. When this incarnation joins its cluster, it deletes
+    /// The queue was deleted, and its data is being deleted. When this incarnation joins its cluster, it deletes
     /// leftover data from the store; this state makes it skip the group. After that, the state is not used.
     Deleting,
 }
@@ -109,8 +109,10 @@ pub enum Event {
     Deleted(GroupId),
     /// This incarnation has joined its cluster and applied all earlier metadata changes.
     Joined {
-        /// The groups in the store, each with its queue from the metadata; `None` if the queue was deleted.
+        /// The groups in the store, each with its queue from the metadata; `None` if they have none.
         stored: Vec<(GroupId, Option<Arc<Queue>>)>,
+        /// The groups without a queue whose declaration may have been lost, so that nothing shows a deletion.
+        undeclared: BTreeSet<GroupId>,
     },
     /// The data of a removed replica is deleted.
     Retired(GroupId),
@@ -133,6 +135,8 @@ pub enum Effect {
     Delete(GroupId),
     /// Delete everything that the store holds of a group without an actor.
     DeleteStored(GroupId),
+    /// Tell the operator about a stored replica that stays although the metadata do not know its queue.
+    ReportUndeclared(GroupId),
     /// A forced recovery abandoned this node's replica. Tell the queue's other replicas, so that their leader checks
     /// its sessions again: the abandoned replica may have been the only one to learn that some of them ended.
     AnnounceAbandoned(Arc<Queue>),
@@ -167,7 +171,7 @@ impl Replicas {
                 Some(State::Retiring { .. } | State::Deleting) | None => {}
             },
             Event::Deleted(group) => self.deleted(group, out),
-            Event::Joined { stored } => self.joined(stored, out),
+            Event::Joined { stored, undeclared } => self.joined(stored, &undeclared, out),
             Event::Retired(group) => {
                 if let Some(State::Retiring { next }) = self.groups.remove(&group) {
                     match next {
@@ -259,17 +263,28 @@ impl Replicas {
                 let next = Next::Delete;
                 self.groups.insert(group, State::Retiring { next });
             }
-            Some(State::Waiting(_)) | None => out.push(Effect::DeleteStored(group)),
+            Some(State::Waiting(_)) | None => {
+                out.push(Effect::DeleteStored(group));
+                if !self.has_joined {
+                    self.groups.insert(group, State::Deleting);
+                }
+            }
         }
     }
 
-    fn joined(&mut self, stored: Vec<(GroupId, Option<Arc<Queue>>)>, out: &mut Vec<Effect>) {
+    fn joined(
+        &mut self,
+        stored: Vec<(GroupId, Option<Arc<Queue>>)>,
+        undeclared: &BTreeSet<GroupId>,
+        out: &mut Vec<Effect>,
+    ) {
         self.has_joined = true;
         for (group, queue) in stored {
             if self.groups.contains_key(&group) {
                 continue;
             }
             match queue {
+                None if undeclared.contains(&group) => out.push(Effect::ReportUndeclared(group)),
                 // The queue was deleted while this node was away.
                 None => out.push(Effect::DeleteStored(group)),
                 Some(queue) if queue.replicas().contains(&self.node_incarnation.node) => {}

@@ -153,6 +153,7 @@ impl Admin {
             "grow" => self.grow(request).boxed(),
             "shrink" => self.shrink(node, request.is_set("errors_only")).boxed(),
             "rebalance" => self.rebalance(request).boxed(),
+            "adopt_queue" => self.adopt_queue(request).boxed(),
             "resume_queue" => self.resume_queue(vhost, queue, request.parse("skip_entry")?).boxed(),
             "force_shrink_member_to_current_member" => self.force_shrink(vhost, queue).boxed(),
             "check_quorum" => self.check_quorum().boxed(),

@@ -15,6 +15,7 @@ use serde::Serialize;
 use tokio::sync::{mpsc, watch};
 use warren_admin_api::{Failure, Rows};
 use warren_cluster::NodeId;
+use warren_cluster::group::shell::Io;
 use warren_cluster::tls::Credentials;
 use warren_cluster::transport::Transport;
 use warren_config::Config;
@@ -34,6 +35,7 @@ use warren_session::session::trace::Traces;
 
 mod accounts;
 pub mod actions;
+mod adoption;
 mod api;
 mod backup;
 pub mod bridges;
@@ -136,6 +138,8 @@ pub struct Parts {
     pub logins: Arc<Logins>,
     pub actions_tx: actions::Sender,
     pub protocols: protocols::Protocols,
+    /// For reading stored replicas that do not run.
+    pub io: Io,
 }
 
 /// This node's identity and settings.
@@ -199,6 +203,7 @@ pub struct State {
     directory: Arc<Directory>,
     metadata: MetadataClient,
     transport: Arc<dyn Transport>,
+    io: Io,
     /// The arbiter that runs the calls.
     arbiter: ArbiterHandle,
     view: View,
@@ -233,7 +238,7 @@ pub struct State {
 impl Admin {
     /// Creates the handler of admin requests. It runs them on the current arbiter.
     pub fn new(config: &Config, parts: Parts) -> Self {
-        let Parts { directory, metadata, transport, alarms, counts, certificates, logins, actions_tx, protocols } =
+        let Parts { directory, metadata, transport, alarms, counts, certificates, logins, actions_tx, protocols, io } =
             parts;
         let mut names: BTreeMap<NodeId, String> = config
             .cluster
@@ -270,6 +275,7 @@ impl Admin {
                 migrations: migration::Migrations::new(metadata.view().clone(), config),
                 metadata,
                 transport,
+                io,
                 arbiter: Arbiter::current(),
                 info,
                 alarms,

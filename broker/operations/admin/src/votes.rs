@@ -76,7 +76,7 @@ impl Admin {
         } else if absent.is_empty() && voteless.iter().any(repairs) {
             "If this lasts, see the node's log and check its disk. To give up what the disk cannot read, stop the node, \
              create the file `rebuild` in its data directory, and start it. If the log names entries of the metadata \
-             that no node has, set cluster.skip_metadata_entries to them on all nodes"
+             that no node has, see cluster.skip_metadata_entries in the guide on recovery"
                 .to_owned()
         } else if absent.is_empty() {
             format!("If this lasts, {last_resort}")

@@ -10,7 +10,8 @@ const TOPICS: [(&str, &str); 14] = [
     (
         "queues",
         "list_queues explain_queue list_queue_settings list_message_groups peek declare_queue purge_queue delete_queue replay_messages \
-         list_replays stop_replay list_unresponsive_queues resume_queue list_ended_queues discard_ended_queue",
+         list_replays stop_replay list_unresponsive_queues resume_queue adopt_queue list_ended_queues \
+         discard_ended_queue",
     ),
     (
         "routing",

@@ -69,7 +69,7 @@ pub(super) fn is_of_protocol(queue: &Queue) -> bool {
 
 impl MachineKind {
     /// An empty machine for the queue.
-    pub(super) fn new_machine(&self, queue: &Queue, directory: &Directory) -> AnyMachine {
+    pub fn new_machine(&self, queue: &Queue, directory: &Directory) -> AnyMachine {
         (self.machine)(Config { bounds: directory.bounds(), ..super::declared(queue) })
     }
 }

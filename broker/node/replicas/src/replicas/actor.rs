@@ -185,7 +185,7 @@ impl ReplicasActor {
                 alarms: env.alarms,
                 down_after_ticks: SILENT_TICKS,
                 options: Options {
-                    skipped_entries: env.skipped_entries,
+                    skipped_entries: env.skipped_entries.clone(),
                     disk_space: env.queue_options.disk_space.clone(),
                     panics_on: env.queue_options.panics_on.clone(),
                     ..Options::default()
@@ -222,7 +222,7 @@ impl ReplicasActor {
             let notices = Arc::new(ctx.address().recipient());
             Self {
                 metadata,
-                queues: Owner::new(queues, notices),
+                queues: Owner::new(queues, notices, &env.skipped_entries),
                 exchanges: FxHashMap::default(),
                 threads: Threads::new(env.arbiters),
                 orphans: Orphans::new(node_incarnation),

@@ -39,6 +39,7 @@ mod isolation;
 mod lease;
 mod membership;
 mod nodes;
+mod stored_ids;
 mod suspects;
 
 pub use isolation::CutOff;
@@ -280,6 +281,8 @@ pub struct MetadataReplica {
     conflict: Option<Conflict>,
     /// Nodes that are about to leave the cluster, with the ticks since the last [`Inbound::NodeLeaving`].
     leaving: BTreeMap<NodeId, u32>,
+    /// See [`stored_ids::last_declaration`], as of the start.
+    last_declaration: u64,
     ticks: u64,
     /// This node's clock when the replica was last driven.
     now_ms: u64,
@@ -312,6 +315,7 @@ impl MetadataReplica {
         check_agreed(&setup, shell.core())?;
         let mut replica = Self {
             leases: lease::Leases::new(setup.client.view().lease().now_ms()),
+            last_declaration: stored_ids::last_declaration(&setup.io)?,
             reconciler: Reconciler::new(setup.reconciler),
             setup,
             shell,
@@ -394,7 +398,7 @@ impl MetadataReplica {
                 bytes += command.len();
                 bytes - command.len() < ENTRY_BYTES_MAX
             };
-            let len = self.pending.iter().take_while(fits).count();
+            let len = if self.may_reuse_id() { 0 } else { self.pending.iter().take_while(fits).count() };
             match self.shell.propose(&self.pending[..len], now_ms) {
                 Ok(()) => drop(self.pending.drain(..len)),
                 // The pending changes can be dropped: the requesting nodes retry them.
@@ -771,6 +775,7 @@ impl MetadataReplica {
         self.watch_isolation();
         self.reconcile();
         self.detect_removal();
+        self.pass_stored_ids();
         self.shell.handle(Event::Tick);
         self.leaving.retain(|_, ticks| {
             *ticks += 1;

@@ -40,13 +40,20 @@ pub struct Owner {
     replicas: Replicas,
     environment: Arc<Environment>,
     retired: Arc<dyn Persisted>,
+    /// Whether the configuration names entries of the metadata that are to be skipped.
+    skips_entries: bool,
 }
 
 impl Owner {
-    /// The caller must pass messages from `notices` to [`Owner::notice`].
-    pub fn new(environment: Arc<Environment>, notices: MailboxRef<OwnerEvent>) -> Self {
+    /// The caller must pass messages from `notices` to [`Owner::notice`]. `skipped_entries` are those of the metadata.
+    pub fn new(environment: Arc<Environment>, notices: MailboxRef<OwnerEvent>, skipped_entries: &[u64]) -> Self {
         let own = NodeIncarnation { node: environment.io.node, incarnation: environment.io.incarnation };
-        Self { replicas: Replicas::new(own), environment, retired: Arc::new(Retired(notices)) }
+        Self {
+            replicas: Replicas::new(own),
+            environment,
+            retired: Arc::new(Retired(notices)),
+            skips_entries: !skipped_entries.is_empty(),
+        }
     }
 
     /// Read access to the core.
@@ -84,7 +91,7 @@ impl Owner {
                     Event::Configured(queue)
                 }
                 Decision::Deleted(group) => Event::Deleted(group),
-                Decision::Joined => Event::Joined { stored: self.groups() },
+                Decision::Joined => self.joined(),
             };
             self.handle(event);
         }
@@ -143,6 +150,13 @@ impl Owner {
                     io.delete_stored(group);
                 }
             }
+            Effect::ReportUndeclared(group) => {
+                tracing::error!(
+                    id = group,
+                    "this node stores a queue whose declaration is lost, and keeps its messages: see `warrenctl \
+                     adopt_queue` in the guide on recovery"
+                );
+            }
             Effect::AnnounceAbandoned(queue) => {
                 let others = queue.replicas().iter().filter(|other| **other != io.node);
                 for other in others {
@@ -161,6 +175,33 @@ impl Owner {
         // A read error is ignored here. It is reported when the replica is opened.
         let state = self.environment.io.stored(queue.group).ok().flatten()?;
         Some(Stored { placement_epoch: state.placement_epoch, recovery_epoch: state.recovery_epoch })
+    }
+
+    fn joined(&self) -> Event {
+        let stored = self.groups();
+        let unknown = stored.iter().filter(|(_, queue)| queue.is_none()).map(|(group, _)| *group);
+        let undeclared = unknown.filter(|group| self.may_have_lost_declaration(*group)).collect();
+        Event::Joined { stored, undeclared }
+    }
+
+    /// Whether a stored replica that the metadata do not know may be that of a queue which nobody has deleted.
+    fn may_have_lost_declaration(&self, group: GroupId) -> bool {
+        match self.environment.io.stored(group) {
+            // A salvaged store may have lost the metadata's last entries, which leaves no trace in their log. A replica
+            // keeps that mark until it has run.
+            Ok(Some(state)) => state.is_salvaged || self.has_skipped_entries(),
+            // A tombstone has no messages.
+            Ok(None) => false,
+            Err(_) => true,
+        }
+    }
+
+    /// Whether the metadata may lack entries. The store remembers lost ones after the configuration has stopped naming them.
+    fn has_skipped_entries(&self) -> bool {
+        match self.environment.io.stored(warren_machines::metadata::GROUP) {
+            Ok(state) => self.skips_entries || state.is_some_and(|state| state.has_given_up),
+            Err(_) => true,
+        }
     }
 
     fn groups(&self) -> Vec<(GroupId, Option<Arc<Queue>>)> {

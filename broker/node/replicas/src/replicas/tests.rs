@@ -67,7 +67,7 @@ fn stored(queue: Arc<Queue>, placement_epoch: u64, recovery_epoch: u64) -> Event
 }
 
 fn joined(stored: &[(GroupId, Option<Arc<Queue>>)]) -> Event {
-    Event::Joined { stored: stored.to_vec() }
+    Event::Joined { stored: stored.to_vec(), undeclared: BTreeSet::new() }
 }
 
 fn name(effect: &Effect) -> &'static str {
@@ -79,6 +79,7 @@ fn name(effect: &Effect) -> &'static str {
         Effect::RetireStored(_) => "retire stored",
         Effect::Delete(_) => "delete",
         Effect::DeleteStored(_) => "delete stored",
+        Effect::ReportUndeclared(_) => "report undeclared",
         Effect::AnnounceAbandoned(_) => "announce abandoned",
     }
 }
@@ -164,6 +165,14 @@ fn decisions_that_a_restarted_node_applies_again_do_not_concern_a_later_replica(
 }
 
 #[test]
+fn a_replica_whose_declaration_may_be_lost_stays_until_it_is_adopted() {
+    check(&[
+        (Event::Joined { stored: vec![(9, None)], undeclared: [9].into() }, "report undeclared", "gone"),
+        (stored(on(&[1, 2, 3], 7), 0, 0), "start", "running"),
+    ]);
+}
+
+#[test]
 fn what_is_left_of_earlier_runs_goes_once_the_node_has_joined() {
     check(&[(joined(&[(9, None)]), "delete stored", "gone")]);
     check(&[(joined(&[(9, Some(on(&[2], 1)))]), "retire stored", "retiring")]);
@@ -180,7 +189,7 @@ fn what_is_left_of_earlier_runs_goes_once_the_node_has_joined() {
 #[test]
 fn a_replica_that_an_earlier_run_may_have_deleted_does_not_begin_anew() {
     let waits = || (placed(on(&[1, 2, 3], 0)), "", "waiting");
-    check(&[waits(), (Event::Deleted(9), "delete, delete stored", "gone"), (joined(&[]), "", "gone")]);
+    check(&[waits(), (Event::Deleted(9), "delete, delete stored", "deleting"), (joined(&[]), "", "gone")]);
     check(&[waits(), (placed(on(&[2, 3], 4)), "", "gone"), (joined(&[]), "", "gone")]);
     check(&[waits(), (placed(on(&[1, 2], 4)), "", "waiting"), (joined(&[]), "start", "running")]);
 }

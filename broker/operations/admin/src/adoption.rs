@@ -1,0 +1,78 @@
+//! Gives a name to a stored queue whose declaration was in a lost entry of the metadata.
+
+use warren_admin_api::{Request, arguments};
+use warren_cluster::GroupId;
+use warren_machines::metadata::{Change, DeclareQueue, Placement, Wish, check_new_queue};
+
+use super::{Admin, Failure, Rows};
+
+impl Admin {
+    /// Declares a queue that goes on with the stored replicas of the group `id`. This node must have one of them.
+    ///
+    /// # Errors
+    /// If the declaration is invalid, the name or the group is in use, or the stored snapshot is of another type of queue.
+    pub(super) async fn adopt_queue(&self, request: &Request) -> Rows {
+        let group = request.parse("id")?;
+        let is_forced = request.is_set("force");
+        let fields = serde_json::from_str(request.optional("arguments").unwrap_or("{}"))
+            .map_err(|error| Failure::invalid(format!("the arguments must be a JSON object: {error}")))?;
+        let declare = DeclareQueue {
+            vhost: request.name("vhost").into(),
+            name: request.name("queue").into(),
+            durable: true,
+            auto_delete: false,
+            exclusive_owner: None,
+            arguments: arguments::from_json(&fields).map_err(Failure::invalid)?,
+            placement: self.stored_placement(group, is_forced)?,
+        };
+        if !(1..=usize::from(u8::MAX)).contains(&declare.name.len()) || declare.name.starts_with("amq.") {
+            return Err(Failure::invalid("a queue's name has 1 to 255 bytes, and does not begin with 'amq.'"));
+        }
+        check_new_queue(&declare).map_err(|refusal| Failure::invalid(refusal.to_string()))?;
+
+        let change = Change::AdoptQueue { group, declare };
+        if !is_forced {
+            self.check_snapshot(group, &change)?;
+        }
+        self.submit(change).await
+    }
+
+    /// Where the group's replicas are, according to the one on this node.
+    fn stored_placement(&self, group: GroupId, is_forced: bool) -> Result<Placement, Failure> {
+        let unreadable = |error| Failure::invalid(format!("the replica of queue {group} cannot be read: {error}"));
+        let Some(state) = self.io.stored(group).map_err(unreadable)? else {
+            let text = format!("this node stores no queue {group}: ask a node whose log names that id");
+            return Err(Failure::invalid(text));
+        };
+        let replicas = match self.io.stored_voters(group, &state) {
+            Ok(voters) => voters,
+            Err(_) if is_forced => state.voters.clone(),
+            Err(error) => return Err(unreadable(error)),
+        };
+        Ok(Placement::Replicated {
+            replicas,
+            leader: 0,
+            wanted: Vec::new(),
+            placement_epoch: state.placement_epoch,
+            founders: state.voters,
+            recovery_epoch: state.recovery_epoch,
+            wish: Wish::default(),
+        })
+    }
+
+    /// Fails unless the queue that `change` declares can read the group's snapshot. Its replicas would take the snapshot
+    /// of another type for a damaged one.
+    fn check_snapshot(&self, group: GroupId, change: &Change) -> Result<(), Failure> {
+        let catalog = self.view.catalog().dry_run([change].into_iter());
+        let catalog = catalog.map_err(|refused| Failure::invalid(refused.1.to_string()))?;
+        let queue = catalog.queue_by_group(group).expect("the change has declared it");
+
+        let kind = self.info.protocols.kinds.of(queue).map_err(Failure::invalid)?;
+        self.io.check_snapshot(group, kind.new_machine(queue, &self.directory)).map_err(|error| {
+            let type_name = queue.kind.name();
+            Failure::invalid(format!(
+                "queue {group} cannot be read as a {type_name} queue: check x-queue-type ({error})"
+            ))
+        })
+    }
+}

@@ -224,6 +224,7 @@ fn a_queue_whose_declaration_is_skipped_keeps_its_messages_and_can_be_adopted() 
     let stream = r#"--arguments={"x-queue-type": "stream"}"#;
     let quorum = r#"--arguments={"x-queue-type": "quorum"}"#;
     refused(&cluster, 0, &["adopt_queue", "found", "4711", quorum], "stores no queue 4711");
+    refused(&cluster, 0, &["adopt_queue", "found", &id], "must have the queue's x-queue-type");
     refused(&cluster, 0, &["adopt_queue", "healthy", &id, quorum], "another queue has that name");
     refused(&cluster, 0, &["adopt_queue", "found", &id, stream], "cannot be read as a stream queue");
     ctl(&cluster, 0, &["adopt_queue", "found", &id, quorum]);

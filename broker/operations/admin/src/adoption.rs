@@ -28,6 +28,10 @@ impl Admin {
         if !(1..=usize::from(u8::MAX)).contains(&declare.name.len()) || declare.name.starts_with("amq.") {
             return Err(Failure::invalid("a queue's name has 1 to 255 bytes, and does not begin with 'amq.'"));
         }
+        // Before its first snapshot, nothing shows that a queue is a stream. So no default may decide that.
+        if !declare.arguments.contains("x-queue-type") {
+            return Err(Failure::invalid("--arguments must have the queue's x-queue-type: classic, quorum or stream"));
+        }
         check_new_queue(&declare).map_err(|refusal| Failure::invalid(refusal.to_string()))?;
 
         let change = Change::AdoptQueue { group, declare };

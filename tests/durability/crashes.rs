@@ -4,6 +4,8 @@
 use warren_tests::amqp;
 use warren_tests::amqp::fallible::{Connection, End, Event};
 use warren_tests::amqp::method::{ConnectionUpdateSecret, QueueDeclare};
+use warren_tests::amqp::shorthand::{drain, with};
+use warren_tests::amqp::wire::Table;
 use warren_tests::cluster::{Cluster, NODES, PATIENCE, await_some, name};
 use warren_tests::load::{publish, publisher, take_each_once};
 
@@ -196,14 +198,52 @@ fn an_entry_that_breaks_the_metadata_can_be_skipped() {
     cluster.finish();
 }
 
+/// The index of the last entry in the metadata's log.
+fn last_index(cluster: &Cluster) -> u64 {
+    let rows = cluster.rows(0, &["metadata_store_status"]).expect("a whole cluster answers");
+    rows.iter().filter_map(|row| row["Last Log Index"].as_u64()).max().expect("the metadata have a log")
+}
+
+fn restart_skipping(cluster: &mut Cluster, entries: &[u64]) {
+    cluster.kill_all(&[0, 1, 2]);
+    for node in 0..NODES {
+        cluster.configure(node, "cluster", &format!("skip_metadata_entries = {entries:?}"));
+    }
+    for node in 0..NODES {
+        cluster.spawn(node);
+    }
+    for node in 0..NODES {
+        cluster.await_ready(node);
+    }
+}
+
+#[test]
+fn a_queue_whose_move_is_skipped_keeps_its_messages_and_can_be_adopted() {
+    let mut cluster = Cluster::start_with(&[]);
+    let mut client = cluster.login(1).connect();
+    let channel = client.channel();
+    client.call(channel, &with("moved", "quorum", Table::from([("x-quorum-initial-group-size", 1)])));
+    publish(&mut publisher(&cluster, 1), "moved", [b"kept".to_vec()]);
+    let before = last_index(&cluster);
+    ctl(&cluster, 1, &["add_member", "moved", &name(0)]);
+    ctl(&cluster, 1, &["delete_member", "moved", &name(1)]);
+    let skipped = Vec::from_iter(before + 1..=last_index(&cluster));
+
+    restart_skipping(&mut cluster, &skipped);
+    let id = crate::damage::undeclared_id(&cluster);
+    let quorum = r#"--arguments={"x-queue-type": "quorum"}"#;
+    refused(&cluster, 0, &["adopt_queue", "moved", &id, quorum], "add --force");
+    ctl(&cluster, 0, &["adopt_queue", "moved", &id, quorum, "--force"]);
+    let mut client = cluster.login(1).connect();
+    let channel = client.channel();
+    assert_eq!(drain(&mut client, channel, "moved"), ["kept"]);
+    cluster.finish();
+}
+
 #[test]
 fn a_queue_whose_declaration_is_skipped_keeps_its_messages_and_can_be_adopted() {
     const MESSAGES: usize = 100;
     let mut cluster = Cluster::start_with(&[]);
-    let last_index = |cluster: &Cluster| {
-        let rows = cluster.rows(0, &["metadata_store_status"]).expect("a whole cluster answers");
-        rows.iter().filter_map(|row| row["Last Log Index"].as_u64()).max().expect("the metadata have a log")
-    };
     let mut connection = publisher(&cluster, 0);
     connection.declare("healthy", "quorum", PATIENCE).expect("it serves");
     let before = last_index(&cluster);
@@ -214,11 +254,7 @@ fn a_queue_whose_declaration_is_skipped_keeps_its_messages_and_can_be_adopted() 
         publish(&mut connection, "lost", [vec![7; 100_000]]);
     }
 
-    cluster.kill_all(&[0, 1, 2]);
-    for node in 0..NODES {
-        cluster.configure(node, "cluster", &format!("skip_metadata_entries = {skipped:?}"));
-    }
-    cluster.start_all();
+    restart_skipping(&mut cluster, &skipped);
     let id = crate::damage::undeclared_id(&cluster);
 
     let stream = r#"--arguments={"x-queue-type": "stream"}"#;

@@ -161,7 +161,7 @@ fn a_cluster_keeps_every_message_when_each_node_has_lost_another_page_of_its_log
 pub(crate) fn undeclared_id(cluster: &Cluster) -> String {
     await_some("the log names the queue", PATIENCE, || {
         let log = cluster.log(0);
-        let line = log.lines().find(|line| line.contains("whose declaration is lost")).ok_or("no such line")?;
+        let line = log.lines().find(|line| line.contains("whose declaration or move is lost")).ok_or("no such line")?;
         Ok(line.rsplit_once("id=").expect("the line ends with the id").1.to_owned())
     })
 }

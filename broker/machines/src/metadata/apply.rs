@@ -436,25 +436,35 @@ fn declare_queue(mut edit: Edit<'_>, declare: DeclareQueue) -> Result<Outcome, R
     edit.add_queue(declare, None).map(Outcome::Queue).ok_or(Refusal::Malformed("queue without vhost"))
 }
 
-fn adopt_queue(edit: Edit<'_>, group: GroupId, mut declare: DeclareQueue) -> Result<(), Refusal> {
-    let was_given_out = (IDS_MAX..edit.id).contains(&group);
-    if !was_given_out || edit.catalog.queue_by_group(group).is_some() {
-        return Err(Refusal::NotAdopted("the id is not that of a queue without a declaration"));
-    }
-    if edit.catalog.queue(&declare.vhost, &declare.name).is_some() {
-        return Err(Refusal::NotAdopted("another queue has that name"));
-    }
-    edit.catalog.space(&declare.vhost)?;
-
-    // The replicas may know placements and settings from lost entries. These have to count as later ones.
+fn adopt_queue(mut edit: Edit<'_>, group: GroupId, mut declare: DeclareQueue) -> Result<(), Refusal> {
+    // The replicas may know placements and settings from lost entries. The adoption has to count as a later decision.
     let adoption = edit.id;
-    match &mut declare.placement {
-        Placement::Replicated { replicas, placement_epoch, .. } if !replicas.is_empty() => *placement_epoch = adoption,
+    let stored_epoch = match &mut declare.placement {
+        Placement::Replicated { replicas, placement_epoch, .. } if !replicas.is_empty() => {
+            std::mem::replace(placement_epoch, adoption)
+        }
         Placement::Replicated { .. } | Placement::Transient { .. } => {
             return Err(Refusal::Malformed("placement does not suit the queue"));
         }
+    };
+
+    if let Some(named) = edit.catalog.queue(&declare.vhost, &declare.name) {
+        if named.group != group {
+            return Err(Refusal::NotAdopted("another queue has that name"));
+        }
+        if stored_epoch <= named.placement_epoch() {
+            return Err(Refusal::NotAdopted("neither its declaration nor its last move is lost"));
+        }
+        edit.place_queue(group, declare.placement);
+        return Ok(());
     }
-    let mut edit = Edit { id: group, ..edit };
+
+    let was_given_out = (IDS_MAX..adoption).contains(&group);
+    if !was_given_out || edit.catalog.queue_by_group(group).is_some() {
+        return Err(Refusal::NotAdopted("the id is not that of a queue without a declaration"));
+    }
+    edit.catalog.space(&declare.vhost)?;
+    edit.id = group;
     edit.add_queue(declare, Some(adoption));
     // The routing version must not fall back to the group's id.
     edit.catalog.routing_version = adoption;

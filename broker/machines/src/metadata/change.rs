@@ -99,7 +99,8 @@ pub enum Change {
         group: GroupId,
         placement_epoch: u64,
     },
-    /// Declares a queue for the stored replicas of `group`, whose own declaration was in a lost entry.
+    /// Declares a queue for the stored replicas of `group`, whose own declaration was in a lost entry. If only its
+    /// last move was, the queue gets the placement of `declare`, and nothing else.
     AdoptQueue {
         group: GroupId,
         declare: DeclareQueue,

@@ -111,7 +111,7 @@ pub enum Event {
     Joined {
         /// The groups in the store, each with its queue from the metadata; `None` if they have none.
         stored: Vec<(GroupId, Option<Arc<Queue>>)>,
-        /// The groups without a queue whose declaration may have been lost, so that nothing shows a deletion.
+        /// The groups that a lost entry of the metadata may have declared, or moved to this node.
         undeclared: BTreeSet<GroupId>,
     },
     /// The data of a removed replica is deleted.
@@ -135,7 +135,7 @@ pub enum Effect {
     Delete(GroupId),
     /// Delete everything that the store holds of a group without an actor.
     DeleteStored(GroupId),
-    /// Tell the operator about a stored replica that stays although the metadata do not know its queue.
+    /// Tell the operator about a stored replica that stays although the metadata do not know of it.
     ReportUndeclared(GroupId),
     /// A forced recovery abandoned this node's replica. Tell the queue's other replicas, so that their leader checks
     /// its sessions again: the abandoned replica may have been the only one to learn that some of them ended.
@@ -283,8 +283,11 @@ impl Replicas {
             if self.groups.contains_key(&group) {
                 continue;
             }
+            if undeclared.contains(&group) {
+                out.push(Effect::ReportUndeclared(group));
+                continue;
+            }
             match queue {
-                None if undeclared.contains(&group) => out.push(Effect::ReportUndeclared(group)),
                 // The queue was deleted while this node was away.
                 None => out.push(Effect::DeleteStored(group)),
                 Some(queue) if queue.replicas().contains(&self.node_incarnation.node) => {}

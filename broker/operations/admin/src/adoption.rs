@@ -1,4 +1,4 @@
-//! Gives a name to a stored queue whose declaration was in a lost entry of the metadata.
+//! Brings back a stored queue whose declaration or last move was in a lost entry of the metadata.
 
 use warren_admin_api::{Request, arguments};
 use warren_cluster::GroupId;
@@ -37,6 +37,12 @@ impl Admin {
         let change = Change::AdoptQueue { group, declare };
         if !is_forced {
             self.check_snapshot(group, &change)?;
+            if self.view.queue_by_group(group).is_some() {
+                return Err(Failure::invalid(
+                    "the queue has other replicas now, and their messages would be dropped: stop its publishers, take \
+                     those messages out, and add --force",
+                ));
+            }
         }
         self.submit(change).await
     }

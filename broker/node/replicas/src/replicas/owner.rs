@@ -151,10 +151,12 @@ impl Owner {
                 }
             }
             Effect::ReportUndeclared(group) => {
+                let known = self.environment.metadata.view().queue_by_group(group);
                 tracing::error!(
+                    moved = known.map(|queue| queue.resource().to_string()),
                     id = group,
-                    "this node stores a queue whose declaration is lost, and keeps its messages: see `warrenctl \
-                     adopt_queue` in the guide on recovery"
+                    "this node stores a queue whose declaration or move is lost, and keeps its messages: see \
+                     `warrenctl adopt_queue` in the guide on recovery"
                 );
             }
             Effect::AnnounceAbandoned(queue) => {
@@ -179,14 +181,19 @@ impl Owner {
 
     fn joined(&self) -> Event {
         let stored = self.groups();
-        let unknown = stored.iter().filter(|(_, queue)| queue.is_none()).map(|(group, _)| *group);
-        let undeclared = unknown.filter(|group| self.may_have_lost_declaration(*group)).collect();
+        let mut undeclared = BTreeSet::new();
+        for (group, queue) in &stored {
+            if self.replicas.state(*group).is_none() && self.may_stem_from_lost_entry(*group, queue.as_deref()) {
+                undeclared.insert(*group);
+            }
+        }
         Event::Joined { stored, undeclared }
     }
 
-    /// Whether a stored replica that the metadata do not know may be that of a queue which nobody has deleted.
-    fn may_have_lost_declaration(&self, group: GroupId) -> bool {
+    /// Whether a stored replica that does not run may be one that nobody has deleted or moved away.
+    fn may_stem_from_lost_entry(&self, group: GroupId, queue: Option<&Queue>) -> bool {
         match self.environment.io.stored(group) {
+            Ok(Some(state)) if queue.is_some_and(|queue| state.placement_epoch <= queue.placement_epoch()) => false,
             // A salvaged store may have lost the metadata's last entries, which leaves no trace in their log. A replica
             // keeps that mark until it has run.
             Ok(Some(state)) => state.is_salvaged || self.has_skipped_entries(),

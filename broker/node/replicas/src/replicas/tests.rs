@@ -141,7 +141,7 @@ fn a_replica_that_comes_back_waits_until_the_one_before_is_deleted() {
 #[test]
 fn a_deleted_queue_leaves_nothing() {
     check(&[
-        (Event::Deleted(9), "delete, delete stored", "gone"),
+        (Event::Deleted(9), "delete, delete stored", "deleting"),
         (joined(&[]), "", "gone"),
         (placed(on(&[1], 0)), "start", "running"),
         (Event::Deleted(9), "delete", "gone"),

@@ -86,7 +86,10 @@ pub(super) fn membership() -> Vec<Command> {
         command("adopt_queue <QUEUE>", "Declares a queue for stored messages whose queue's declaration was lost")
             .typed("<ID>", "The id that this node's log names", value_parser!(u64))
             .arg("--arguments=JSON", "The arguments with which the queue was declared, including x-queue-type")
-            .arg("--force", "Go on although a part of the replica cannot be read, which may cost messages")
+            .arg(
+                "--force",
+                "Go on although the replica is damaged or the queue has other ones, which may cost messages",
+            )
             .banner("Adopting queue {queue} in vhost {vhost}..."),
         command("redundancy_status", "Shows each node's zone and share, and what the cluster's redundancy lacks")
             .banner("Redundancy as node {called} sees it ...")

@@ -408,9 +408,13 @@ impl Disk {
     pub(crate) fn abandon(&self, written: bool) {
         let batch = std::mem::take(&mut *self.queue.lock().expect("one thread")).writing;
         if written {
+            let was_syncing = batch.iter().any(|request| request.sync);
             let writes: Vec<Write> = batch.into_iter().flat_map(|request| request.writes).collect();
             // Ignore errors: a failed store rejects all writes.
             let _ = self.store.write(&writes, false);
+            if was_syncing {
+                self.store.volume.note_interrupted_sync();
+            }
         }
     }
 }

@@ -108,6 +108,8 @@ pub(crate) struct Node {
     pub(crate) is_late: bool,
     /// The reply to this node's successful join request, including the id of the data directory that joined.
     pub(crate) joined: Option<Joined>,
+    /// Whether the node waits for the reply to a join request.
+    pub(crate) asks_to_join: bool,
     /// The forced recovery that an operator recorded on this node.
     pub(crate) recovery: Option<Recovery>,
     /// An operator keeps the node stopped.

@@ -18,8 +18,10 @@ pub(crate) struct Discard {
     pub(crate) group: GroupId,
     /// The stored commit index of the old log.
     pub(crate) commit: u64,
-    /// Whether the mark of a lost log was synced with the removal.
+    /// Whether the mark of a lost log was in the same atomic write as the removal.
     pub(crate) is_marked: bool,
+    /// Whether the node has asked for a sync of that write.
+    pub(crate) is_synced: bool,
 }
 
 impl Default for Volume {
@@ -37,6 +39,13 @@ impl Volume {
         self.capacity.load(Ordering::Relaxed).saturating_sub(store.disk_usage().expect("the size is never corrupt"))
     }
 
+    /// Records that a crash has interrupted the sync of the last write. That write survives as a whole, or not at all.
+    pub(crate) fn note_interrupted_sync(&self) {
+        for discard in self.discards.lock().expect("one thread").iter_mut() {
+            discard.is_synced = true;
+        }
+    }
+
     /// Must precede each write to `store`. Fails if the volume is full.
     pub(crate) fn admit(&self, store: &MemoryStore, writes: &[Write], sync: bool) -> Result<(), Error> {
         for pair in writes.windows(2) {
@@ -46,7 +55,8 @@ impl Volume {
                 && old.generation == *generation
                 && state.generation != *generation
             {
-                let discard = Discard { group: *group, commit: old.commit, is_marked: sync && state.may_have_lost_log };
+                let discard =
+                    Discard { group: *group, commit: old.commit, is_marked: state.may_have_lost_log, is_synced: sync };
                 self.discards.lock().expect("one thread").push(discard);
             }
         }

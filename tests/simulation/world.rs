@@ -275,6 +275,7 @@ impl World {
                     starting: true,
                     is_late: !founders.contains(id),
                     joined: None,
+                    asks_to_join: false,
                     recovery: None,
                     held: false,
                     may_be_expelled: false,
@@ -498,17 +499,18 @@ impl World {
         let is_empty = node.store.groups().expect("a healthy store").is_empty();
         let is_late = node.is_late;
         // A node keeps its data directory id while its join request is pending.
-        let asks =
-            is_late && node.data_dir_id > 0 && node.joined.is_none_or(|joined| joined.data_dir_id != node.data_dir_id);
+        let asks = node.asks_to_join && node.data_dir_id > 0;
         if is_empty && !asks && (self.mutation != Some(Mutation::HidesLoss) || node.data_dir_id == 0) {
             node.data_dir_id = node.incarnation;
         }
         let data_dir_id = node.data_dir_id;
-        if is_late && is_empty && !self.may_begin(id, data_dir_id) {
+        node.asks_to_join = is_late && is_empty;
+        if node.asks_to_join && !self.may_begin(id, data_dir_id) {
             let after = self.pace.from(100_000, 1_000_000);
             return self.after(after, Event::Start(id));
         }
         let Some(node) = self.nodes.get_mut(&id) else { return };
+        node.asks_to_join = false;
         node.host_up = true;
         self.runs = number;
         let founders: &[NodeId] = if is_late { &[] } else { &self.founders };

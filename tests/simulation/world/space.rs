@@ -321,9 +321,9 @@ impl World {
     /// Checks the logs that the node has discarded in its last step.
     pub(super) fn check_discards(&mut self, id: NodeId) {
         let Some(node) = self.nodes.get(&id) else { return };
-        for Discard { group, commit, is_marked } in node.store.volume.take_discards() {
+        for Discard { group, commit, is_marked, is_synced } in node.store.volume.take_discards() {
             self.summary.discarded_logs += 1;
-            if !is_marked {
+            if !is_marked || !is_synced {
                 self.checker.fail(format!("node {id} discards its log of group {group} without a synced mark"));
             }
             let has_entries = |other: &&crate::node::Node| {
